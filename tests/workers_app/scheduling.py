@@ -58,7 +58,10 @@ class Node:
         return turns[0]
 
     def finish(self, turn: ClaimTurn, claimed: int | None, *, exhausted: bool = False) -> None:
-        self.scheduler.finished(turn, claimed, self.now, exhausted=exhausted)
+        if claimed is None:
+            self.scheduler.claim_failed(turn, self.now)
+        else:
+            self.scheduler.claim_committed(turn, claimed, self.now, exhausted=exhausted)
 
     def next_cycle(self) -> None:
         self.now += self.limits.cycle_seconds

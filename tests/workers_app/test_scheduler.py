@@ -456,8 +456,9 @@ def test_nothing_is_kept_of_connections_that_are_gone() -> None:
     for number in range(20):
         node.scheduler.unregister(number)
     scheduler = node.scheduler
-    kept = [scheduler._connections, scheduler._waitlists, scheduler._waitlists_by_scope]
-    kept += [scheduler._empty, scheduler._request_slots, scheduler._paced, scheduler._unqueued, scheduler._running]
+    waitlists, requests = scheduler._waitlists, scheduler._requests
+    kept = [scheduler._connections, waitlists._by_key, waitlists._by_location]
+    kept += [waitlists.suspended, requests.pending, waitlists._paced, requests.unqueued, scheduler._running]
     assert [len(one) for one in (*kept, scheduler._round_robin.applications)] == [0] * 9
 
 

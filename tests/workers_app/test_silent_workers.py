@@ -60,10 +60,10 @@ def test_a_silent_worker_polls_once_per_cycle_and_ignores_new_work():
     scheduler.request("silent", 1, 0)
     (running,) = scheduler.take_turns(0)
     scheduler.set_silent("silent", is_silent=True)
-    scheduler.finished(running, 0, 0)
+    scheduler.claim_committed(running, 0, 0)
     for now in range(3):
         (poll,) = scheduler.take_turns(now)
-        scheduler.finished(poll, 0, now)
+        scheduler.claim_committed(poll, 0, now)
         scheduler.announce_work(queue_id="q")
         assert scheduler.take_turn_for_new_task("q", min(worker.handler_refs), now) is None
         assert scheduler.take_turns(now) == []

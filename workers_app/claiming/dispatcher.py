@@ -1,28 +1,24 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-A *claim* is a database transaction that reserves tasks for one worker, and a *turn* is the scheduler's permission to
-run one. A claim normally runs in the claim pool. To save a commit, it can also be *lent* to another transaction: the
-one that finishes attempts of its connection (`combined_claim`), or the one that accepts the tasks that its connection
-is waiting for (`claim_for_new_work`).
+A connection never waits for a claim. It gets its tasks in four steps:
 
-After an empty claim, the scheduler suspends a queue until the next scan cycle. A claim is *short* if it gets
-fewer tasks than it asked for. The dispatcher remembers why claims were empty or short, and lifts the suspension with
-`scheduler.announce_work(...)` as soon as that reason is gone. With `is_certain=False`, the next claim is *speculative*: it
-counts against the worker's few polls per cycle, so its turn is `counted`.
+1. The connection calls `want`, which passes its request to the scheduler.
+2. When the scheduler gives it a turn, `_begin` runs the claim's transaction in a thread of the claim pool.
+3. `_claim_committed` passes the tasks to the connection's `deliver`.
+4. If there were too few tasks, the scheduler suspends the queue until its next polling cycle. `hint` ends the
+   suspension sooner, for example when a task is submitted.
 
-A worker's *reserve* is its room for prefetched tasks, beyond the slots in which it runs tasks. A *hint* is an in-memory
-notification of a commit. A *permit* is one place under a concurrency limit.
+To save a commit, the dispatcher can lend a claim to a transaction that runs anyway: the one that finishes the worker's
+previous attempts (`combined_claim`), or the one that accepts a task for an idle worker (`claim_for_new_work`).
 
-Only the claim itself runs in a thread; all other code here runs on the event loop. A connection never waits for a
-claim: it requests tasks with `want` and receives them through `deliver`.
-
-A *claimant* describes what a worker may claim: its application, queues and handlers.
+Only the claim itself runs in a thread. All other code here runs on the event loop.
 """
 
 import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -53,14 +49,6 @@ from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Spreading
 from workers_app.claiming.tier_shares import Allocation, Credits
 from workers_app.event_queries import Interest
 
-# (application, then): calls `then` once the application may make another claim, usually at once.
-Admit = Callable[[str, Callable[[], None]], object]
-# A claim for the caller to run in its own transaction, and the future that it must then give the outcome.
-LentClaim = tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]]
-
-_TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
-_QUEUE_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, EmptyReason.KEY_LIMIT)
-
 
 class WorkerConnection(Protocol):
     """A connection as the dispatcher sees it."""
@@ -69,19 +57,19 @@ class WorkerConnection(Protocol):
 
     @property
     def slots(self) -> int:
-        """How many tasks it may own, apart from its reserve."""
+        """How many tasks the worker can run at once."""
 
     @property
     def reserve(self) -> int:
-        """How many of the tasks that it owns may be waiting for a slot."""
+        """How many tasks the worker prefetches beyond its slots."""
 
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
-        """The fairness keys, each with its queue, that a claim must keep from filling the reserve."""
+        """The fairness keys, each with its queue, whose latest task on this worker was too slow to prefetch more."""
 
     @property
     def starter_for_claims(self) -> Starter | None:
-        """The worker, if a claim may start attempts for it. None if the connection is offered reservations."""
+        """The worker, if a claim may start attempts for it. None if claims only reserve tasks for it."""
 
     def capacity_after(self, ended: int) -> int:
         """The number of tasks to claim once `ended` attempts have finished."""
@@ -90,11 +78,144 @@ class WorkerConnection(Protocol):
         """Receives committed reservations, which the connection must offer or release."""
 
 
+@dataclass(slots=True)
+class Registration:
+    """A registered connection, the queues and handlers that it may claim, and the rules that restrict its claims."""
+
+    connection: WorkerConnection
+    claimant: Claimant
+    spreading: Spreading
+    silent_filter: SilentWorkerFilter | None = None  # set while the worker is silent
+
+    def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float) -> ClaimRequest:
+        """Returns the request for a turn. `allocate` chooses among the tasks that the worker could take."""
+        connection = self.connection
+        if self.silent_filter is None:
+            slow_keys = connection.slow_keys
+            share = self._share(turn, now)
+        else:
+            allocate = self.silent_filter.restrict(allocate, turn.queue_ids, now)
+            # A claim that stops at a slow key's task is repeated at once if a slot is free. The filter may keep the
+            # slots free, so such a claim would repeat without pause.
+            slow_keys = frozenset()
+            share = None
+        return ClaimRequest(
+            self.claimant,
+            turn.queue_ids,
+            turn.limit,
+            turn.urgent_limit,
+            allocate,
+            starter=connection.starter_for_claims,
+            starts_ahead=connection.reserve > 0,
+            free_slots=turn.free_slots,
+            slow_keys=slow_keys,
+            is_speculative=turn.is_speculative,
+            share=share,
+        )
+
+    def _share(self, turn: ClaimTurn, now: float) -> Share:
+        """Returns the function that limits this claim to its worker's share of the waiting tasks."""
+        connection = self.connection
+        own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
+        return self.spreading.for_claim(turn.queue_ids, own, now, prefetches=connection.reserve > 0)
+
+
+_QUEUE_LIMIT_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, EmptyReason.KEY_LIMIT)
+
+
+class LastClaims:
+    """Sorts the queues and applications by what their latest claims have found."""
+
+    def __init__(self, scheduler: ClaimScheduler) -> None:
+        self._scheduler = scheduler
+        self.backlogged_queues: set[str] = set()  # The claim got all the tasks that it asked for.
+        self.exhausted_queues: set[str] = set()  # The claim asked for more tasks than there were.
+        self.limited_queues: set[str] = set()  # A limit may have stopped the claim.
+        self.limited_applications: set[str] = set()
+        self._queues_needing_free_slot: set[str] = set()  # The next task is probably too slow to be prefetched.
+        self._queues_left_to_others: set[str] = set()  # The claim took only its worker's share (`spreading.py`).
+
+    # -- What claims have found
+
+    def record(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
+        """Remembers the outcome of a committed claim."""
+        is_full = len(outcome.offers) == turn.limit
+        ran_out_of_tasks = len(outcome.offers) < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK)
+        _set_included(self.backlogged_queues, turn.queue_ids, is_full)
+        _set_included(self.exhausted_queues, turn.queue_ids, ran_out_of_tasks)
+        _set_included(self._queues_left_to_others, turn.queue_ids, outcome.left_to_others)
+        if outcome.needs_free_slot:
+            self._queues_needing_free_slot.update(turn.queue_ids)
+        self._record_limits(turn, outcome)
+
+    def _record_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
+        """Remembers which limits may have stopped the claim. In doubt, it assumes that a limit did."""
+        has_limits = not outcome.is_unlimited
+        # A claim that got some tasks does not say why it got no more.
+        may_be_any_limit = has_limits and 0 < len(outcome.offers) < turn.limit
+        # A STRICT claim gives one reason for several queues. One may be empty while another is at its limit.
+        may_be_queue_limit = has_limits and not outcome.offers and turn.claimant.policy is Policy.STRICT
+        if may_be_any_limit or may_be_queue_limit or outcome.reason in _QUEUE_LIMIT_REASONS:
+            self.limited_queues.update(turn.queue_ids)
+        if may_be_any_limit or outcome.reason is EmptyReason.APPLICATION_LIMIT:
+            self.limited_applications.add(turn.claimant.application_id)
+
+    def record_failure(self, turn: ClaimTurn) -> None:
+        self.backlogged_queues.difference_update(turn.queue_ids)
+
+    # -- What has changed since
+
+    def permit_freed(self, hint: Hint) -> None:
+        """Resumes the claims that a limit of the queue, the application or a resource key had stopped."""
+        if hint.queue_id in self.limited_queues:
+            self.limited_queues.discard(hint.queue_id)
+            self._scheduler.announce_work(queue_id=hint.queue_id)
+        if hint.application_id in self.limited_applications:
+            self.limited_applications.discard(hint.application_id)
+            self._scheduler.announce_work(application_id=hint.application_id)
+        if hint.resource_key:
+            # The queues of a namespace share its resource keys, so the task that gets the permit may be in any of them.
+            self._scheduler.announce_work(namespace_id=hint.namespace_id, resource_key=True, is_certain=False)
+
+    def slot_freed(self, claimant: Claimant) -> None:
+        """Resumes the claims in this worker's queues whose next task was waiting for a free slot."""
+        for queue_id in self._queues_needing_free_slot.intersection(claimant.queue_ids):
+            self._queues_needing_free_slot.discard(queue_id)
+            self._scheduler.announce_work(queue_id=queue_id)
+
+    def shares_changed(self, claimant: Claimant) -> None:
+        """Resumes the claims in this worker's queues that left tasks to others, because its load has changed."""
+        for queue_id in self._queues_left_to_others.intersection(claimant.queue_ids):
+            self._queues_left_to_others.discard(queue_id)
+            self._scheduler.announce_work(queue_id=queue_id)
+
+    def worker_left(self, claimant: Claimant) -> None:
+        """Lets other workers take its share, and forgets whether its queues had a backlog."""
+        self.shares_changed(claimant)
+        self.exhausted_queues.difference_update(claimant.queue_ids)
+        self.backlogged_queues.difference_update(claimant.queue_ids)
+
+
+def _set_included(queues: set[str], queue_ids: tuple[str, ...], is_included: bool) -> None:
+    """Adds `queue_ids` to the set, or removes them from it."""
+    if is_included:
+        queues.update(queue_ids)
+    else:
+        queues.difference_update(queue_ids)
+
+
+# The throttle. It takes an application's id and a function, which it calls once the application may claim again.
+Admit = Callable[[str, Callable[[], None]], object]
+# A claim for the caller to run in its own transaction, and a future for the outcome: None if it failed or did not run.
+LentClaim = tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]]
+
+_TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
+
+
 class Dispatcher:
     """Connects the claim scheduler to the connections and the database. A server has one.
 
-    `admit` throttles an application's claims. `running_attempts()` counts attempts by application, which breaks ties
-    between their turns.
+    `running_attempts()` counts attempts by application, which breaks ties between their turns.
     """
 
     def __init__(
@@ -114,88 +235,85 @@ class Dispatcher:
         self._database_now_us = database_now_us
         self._running_attempts = running_attempts
         self._claim = claim
-        self._with_work = with_work
-        self._connections: dict[str, tuple[WorkerConnection, Claimant]] = {}
-        self._silent: dict[str, SilentWorkerFilter] = {}  # by connection
-        self._spreading: dict[str, Spreading] = {}  # by connection
+        self._queues_with_work = with_work
+        self._registrations: dict[str, Registration] = {}  # by connection
+        self._last_claims = LastClaims(scheduler)
         self._peers = Peers()  # Caches the workers of each namespace, on all servers.
-        # Counts the claims that lose their tasks to other servers. The hub then polls for events less often.
+        # Counts the claims that lose their tasks to other servers. This server then polls for events less often.
         self.races = Races()
         # How long a task that a claim has left to other workers may wait before this worker takes it after all.
         self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
         self._credits: Credits = {}  # The state of the weighted round robin among the queues of STRICT namespaces.
-        self._claims = Background()
+        self._running_claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_dispatch_scheduled = False
-        # Queues and applications whose limit cut a claim short: a freed permit triggers a claim only for these.
-        self._limited_queues: set[str] = set()
-        self._limited_applications: set[str] = set()
-        self._exhausted_queues: set[str] = set()  # Their last claim wanted more tasks than there were.
-        self._filling_queues: set[str] = set()  # Their last claim got all the tasks that it wanted.
-        self._slow_queues: set[str] = set()  # Their next task is probably slow, so only a free slot may take it.
-        self._shared_queues: set[str] = set()  # Their last claim left tasks to other workers (`spreading.py`).
 
     # -- Connections
 
     def register(self, connection: WorkerConnection, claimant: Claimant) -> None:
         """Adds a connection. Nothing is claimed for it until it calls `want`."""
-        self._connections[connection.connection_id] = connection, claimant
+        spreading = Spreading(claimant, self._peers, self._patience_seconds)
+        self._registrations[connection.connection_id] = Registration(connection, claimant, spreading)
         self._scheduler.register(connection.connection_id, claimant)
-        self._spreading[connection.connection_id] = Spreading(claimant, self._peers, self._patience_seconds)
         self.races.register(connection.connection_id)
         self._peers.forget(claimant.namespace_id)
 
     def unregister(self, connection_id: str) -> None:
         """Stops claiming for the connection. The tasks of a running claim still go to its `deliver`."""
-        if connection_id in self._connections:
-            self._scheduler.unregister(connection_id)
-            _, claimant = self._connections.pop(connection_id)
-            self._silent.pop(connection_id, None)
-            del self._spreading[connection_id]
-            self.races.unregister(connection_id)
-            self._peers.forget(claimant.namespace_id)
-            self._shares_changed(claimant)
-            self._exhausted_queues.difference_update(claimant.queue_ids)
-            self._filling_queues.difference_update(claimant.queue_ids)
-            self._dispatch_soon()
+        if connection_id not in self._registrations:
+            return
+        self._scheduler.unregister(connection_id)
+        claimant = self._registrations.pop(connection_id).claimant
+        self.races.unregister(connection_id)
+        self._peers.forget(claimant.namespace_id)
+        self._last_claims.worker_left(claimant)
+        self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
         """Records that the connection can take `capacity` more tasks. Call it whenever that number changes.
 
         At most `urgent_capacity` of them may have a priority above 0. None means no limit.
         """
-        if connection_id in self._connections:
-            connection, claimant = self._connections[connection_id]
-            # Room beyond the reserve means that a slot is free.
-            if capacity > connection.reserve:
-                self._slot_freed(claimant)
-            self._scheduler.set_reserve(connection_id, connection.reserve)
-            self._scheduler.request(connection_id, capacity, time.monotonic(), urgent_capacity=urgent_capacity)
-            self._dispatch_soon()
+        registration = self._registrations.get(connection_id)
+        if registration is None:
+            return
+        self._notice_free_slot(registration, capacity)
+        self._scheduler.set_reserve(connection_id, registration.connection.reserve)
+        self._scheduler.request(connection_id, capacity, time.monotonic(), urgent_capacity=urgent_capacity)
+        self._dispatch_soon()
+
+    def _notice_free_slot(self, registration: Registration, capacity: int) -> None:
+        """Resumes the claims that wait for a free slot, if the worker wants more tasks than it would prefetch."""
+        if capacity > registration.connection.reserve:
+            self._last_claims.slot_freed(registration.claimant)
 
     def set_silent(self, connection_id: str, *, is_silent: bool) -> None:
         """Limits the connection to the tasks that others leave waiting (`silent_workers.py`), or lifts that limit."""
-        if connection_id not in self._connections or is_silent == (connection_id in self._silent):
+        registration = self._registrations.get(connection_id)
+        if registration is None:
+            return
+        was_silent = registration.silent_filter is not None
+        if is_silent == was_silent:
             return
         self._scheduler.set_silent(connection_id, is_silent=is_silent)
         if is_silent:
-            self._silent[connection_id] = SilentWorkerFilter(self._scheduler.limits.cycle_seconds)
+            registration.silent_filter = SilentWorkerFilter(self._scheduler.limits.cycle_seconds)
             self._dispatch_soon()
         else:
-            del self._silent[connection_id]
-            _, claimant = self._connections[connection_id]
-            self.work_found(claimant.queue_ids)  # No hints reach a silent worker, so it may have missed work.
+            registration.silent_filter = None
+            # No hints reach a silent worker, so it may have missed work.
+            self.work_found(registration.claimant.queue_ids)
 
-    # -- Hints
+    # -- Learning of work
 
     def hint(self, hint: Hint) -> None:
-        """Lifts the suspensions that a change, on this server or another, makes out of date."""
+        """Resumes the queues in which a commit, on this server or another, may have made a task claimable."""
         if hint.kind is HintKind.WORK_ADDED:
             self._scheduler.announce_work(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
-        elif hint.kind is HintKind.CAME_DUE:
+        elif hint.kind is HintKind.CAME_DUE:  # This hint does not say in which queues.
             self._scheduler.announce_work(application_id=hint.application_id, is_certain=False)
         elif hint.kind is HintKind.PERMIT_FREED:
-            self._permit_freed(hint)
+            self._last_claims.permit_freed(hint)
         elif hint.kind is HintKind.LIMITS_CHANGED:
             # This is rare and any limit may have been raised, so every affected waitlist claims again.
             self._scheduler.announce_work(queue_id=hint.queue_id or None, namespace_id=hint.namespace_id)
@@ -203,48 +321,39 @@ class Dispatcher:
             return
         self._dispatch_soon()
 
+    def work_found(self, queue_ids: Iterable[str]) -> None:
+        """Resumes queues that are known to have work."""
+        for queue_id in queue_ids:
+            self._scheduler.announce_work(queue_id=queue_id)
+        self._dispatch_soon()
+
+    async def scan_unpolled_queues(self) -> None:
+        """Looks for work, with one query, in the queues that workers with many queues could not poll in this cycle.
+
+        Hints announce accepted tasks, but not tasks that became due or were released on another server.
+        """
+        queue_ids = self._scheduler.unpolled_queues()
+        if queue_ids:
+            self.work_found(await self._pool.run(lambda: self._queues_with_work(queue_ids)))
+
     def backlogged_queues(self) -> set[str]:
         """Returns the queues whose last claim was full. They need no hint, as the next free slot claims anyway."""
-        return self._filling_queues - self._scheduler.suspended_queues()
+        return self._last_claims.backlogged_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
-        """Returns which events of other servers can lead to a claim, apart from new work in `skipped_queues`."""
-        waiting = [
-            claimant for _, claimant in self._connections.values() if not skipped_queues.issuperset(claimant.queue_ids)
-        ]
+        """Returns which events of other servers can lead to a claim, apart from those of `skipped_queues`."""
+        claimants = [registration.claimant for registration in self._registrations.values()]
+        waiting = [claimant for claimant in claimants if not skipped_queues.issuperset(claimant.queue_ids)]
         queue_ids = {queue_id for claimant in waiting for queue_id in claimant.queue_ids} - skipped_queues
+        application_ids = {claimant.application_id for claimant in waiting}
         return Interest(
             waiting_queues=queue_ids,
             waiting_namespaces={claimant.namespace_id for claimant in waiting if claimant.resource_keys},
-            limited_queues=self._limited_queues & queue_ids,
-            limited_applications=self._limited_applications & {claimant.application_id for claimant in waiting},
+            limited_queues=self._last_claims.limited_queues & queue_ids,
+            limited_applications=self._last_claims.limited_applications & application_ids,
         )
 
-    def _permit_freed(self, hint: Hint) -> None:
-        """Resumes the claims that a limit of the queue, the application or a resource key had stopped."""
-        if hint.queue_id in self._limited_queues:
-            self._limited_queues.discard(hint.queue_id)
-            self._scheduler.announce_work(queue_id=hint.queue_id)
-        if hint.application_id in self._limited_applications:
-            self._limited_applications.discard(hint.application_id)
-            self._scheduler.announce_work(application_id=hint.application_id)
-        if hint.resource_key:
-            # The permit may have gone to a task in another queue, so a claim there is speculative.
-            self._scheduler.announce_work(namespace_id=hint.namespace_id, resource_key=True, is_certain=False)
-
-    def _slot_freed(self, claimant: Claimant) -> None:
-        """Resumes the claims in this worker's queues whose next task was waiting for a free slot."""
-        for queue_id in self._slow_queues.intersection(claimant.queue_ids):
-            self._slow_queues.discard(queue_id)
-            self._scheduler.announce_work(queue_id=queue_id)
-
-    def _shares_changed(self, claimant: Claimant) -> None:
-        """Resumes the claims in this worker's queues that left tasks to others, as the shares are out of date."""
-        for queue_id in self._shared_queues.intersection(claimant.queue_ids):
-            self._shared_queues.discard(queue_id)
-            self._scheduler.announce_work(queue_id=queue_id)
-
-    # -- Claims
+    # -- Claims in the claim pool
 
     def _dispatch_soon(self) -> None:
         """Dispatches once per event loop iteration, after the scheduler has received all its events."""
@@ -261,7 +370,7 @@ class Dispatcher:
         # Counting walks over all connections, and most calls find that no connection may claim.
         running_attempts = self._running_attempts() if is_claim_due else {}
         for turn in self._scheduler.take_turns(now, running_attempts):
-            self._begin(turn, self._in_pool)
+            self._begin(turn, self._run_in_pool)
         self._schedule_wake_up(now)
 
     def _schedule_wake_up(self, now: float) -> None:
@@ -272,8 +381,10 @@ class Dispatcher:
         if wake_up_at is not None:
             self._wake_up = asyncio.get_running_loop().call_later(max(0.0, wake_up_at - now), self._dispatch)
 
-    async def _in_pool(self, request: ClaimRequest) -> ClaimOutcome:
+    async def _run_in_pool(self, request: ClaimRequest) -> ClaimOutcome:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
+
+    # -- Claims that are lent to another transaction
 
     def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
         """Lends the next claim, if it is for a connection whose attempts are about to end.
@@ -284,19 +395,37 @@ class Dispatcher:
         """
         for queue_id in successor_queues:
             self._scheduler.announce_work(queue_id=queue_id)
-        for connection_id in ended.keys() & self._connections.keys():
-            _, claimant = self._connections[connection_id]
-            self._spreading[connection_id].attempts_ended(ended[connection_id], time.monotonic())
-            self._shares_changed(claimant)
+        for connection_id in ended.keys() & self._registrations.keys():
+            registration = self._registrations[connection_id]
+            registration.spreading.attempts_ended(ended[connection_id], time.monotonic())
+            self._last_claims.shares_changed(registration.claimant)
         for connection_id, count in ended.items():
-            turn = self._next_of(connection_id, count)
+            turn = self._take_turn_of(connection_id, count)
             if turn is not None:
                 return self._lend(turn)
         return None
 
+    def _take_turn_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
+        """Takes the next turn if it would be this connection's once `ended` of its attempts have finished."""
+        registration = self._registrations.get(connection_id)
+        if registration is None:
+            return None
+        capacity = registration.connection.capacity_after(ended)
+        if not capacity:
+            return None
+        # A finish may free the permit that a queue waits for. Its hint comes after the commit, too late for this claim.
+        limited_queues = self._last_claims.limited_queues
+        for queue_id in limited_queues.intersection(registration.claimant.queue_ids):
+            self._scheduler.announce_work(queue_id=queue_id)
+        self._notice_free_slot(registration, capacity)
+        turn = self._scheduler.take_turn_of(connection_id, capacity, time.monotonic(), self._running_attempts())
+        if turn is not None:  # This claim uses the permit, so the hint need not cause another.
+            limited_queues.difference_update(turn.queue_ids)
+        return turn
+
     def has_run_out(self, queue_id: str) -> bool:
         """Whether the queue's last claim wanted more tasks than there were. Any thread may ask."""
-        return queue_id in self._exhausted_queues
+        return queue_id in self._last_claims.exhausted_queues
 
     def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
         """Lends the next claim, if a worker with a free slot is waiting for a task of this queue and handler."""
@@ -306,171 +435,101 @@ class Dispatcher:
     def _lend(self, turn: ClaimTurn) -> LentClaim:
         """Begins a claim that the caller runs. It counts as running until the caller sets the returned future."""
         outcome: asyncio.Future[ClaimOutcome | None] = asyncio.get_running_loop().create_future()
-        return self._begin(turn, lambda request: outcome), outcome
+        request = self._begin(turn, run=lambda request: outcome)
+        return request, outcome
 
-    def _next_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
-        """Takes the next turn if it is this connection's, counting the slots that `ended` attempts will free."""
-        if connection_id not in self._connections:
-            return None
-        connection, claimant = self._connections[connection_id]
-        slots = connection.capacity_after(ended)
-        if not slots:
-            return None
-        # A finish may free the permit that a queue waits for. Its hint would come only after the commit.
-        for queue_id in self._limited_queues.intersection(claimant.queue_ids):
-            self._scheduler.announce_work(queue_id=queue_id)
-        if slots > connection.reserve:
-            self._slot_freed(claimant)
-        turn = self._scheduler.take_turn_of(connection_id, slots, time.monotonic(), self._running_attempts())
-        if turn is not None:
-            self._limited_queues.difference_update(turn.queue_ids)
-        return turn
+    # -- The course of every claim
 
-    def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]]) -> ClaimRequest:
-        """Builds the request for a turn, passes it to `claim`, and awaits the outcome in the background."""
-        connection, claimant = self._connections[str(turn.connection_id)]
-        is_strict = claimant.policy is Policy.STRICT
-        # The allocation picks among the claimable tasks: by priority and queue weight, or else in index order.
-        allocate: Allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else in_order
-        silent_filter = self._silent.get(connection.connection_id)
-        if silent_filter is None:
-            choose_tasks, slow_keys, share = allocate, connection.slow_keys, self._share(connection, turn)
-        else:
-            choose_tasks = silent_filter.restrict(allocate, turn.queue_ids, time.monotonic())
-            # The filter may leave a slot free. If the claim also left a slow key's task for a free slot, the scheduler
-            # would repeat the claim at once, so a silent worker's claims ignore slow keys.
-            slow_keys, share = frozenset(), None
-        request = ClaimRequest(
-            claimant,
-            turn.queue_ids,
-            turn.limit,
-            turn.urgent_limit,
-            choose_tasks,
-            starter=connection.starter_for_claims,
-            starts_ahead=connection.reserve > 0,
-            free_slots=turn.free_slots,
-            slow_keys=slow_keys,
-            is_speculative=turn.is_speculative,
-            share=share,
-        )
-        self._claims.spawn(self._run(turn, allocate, connection, claim(request)), "claim")
-        # Pause the application until the throttle admits it again, usually at once. This delays its next claim.
-        # Delaying this one would block one of the few places for running claims.
-        self._scheduler.set_throttled(claimant.application_id, is_throttled=True)
-        self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
+    def _begin(self, turn: ClaimTurn, run: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]]) -> ClaimRequest:
+        """Builds the request for a turn, passes it to `run`, and awaits the outcome in the background."""
+        registration = self._registrations[str(turn.connection_id)]
+        allocate = self._allocation_for(registration.claimant)
+        request = registration.claim_request(turn, allocate, time.monotonic())
+        self._running_claims.spawn(self._await_claim(turn, allocate, registration.connection, run(request)), "claim")
+        self._throttle(registration.claimant.application_id)
         return request
 
-    def _share(self, connection: WorkerConnection, turn: ClaimTurn) -> Share:
-        """Returns the function that limits this claim to its worker's share of the tasks (`spreading.py`)."""
-        own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
-        spreading = self._spreading[connection.connection_id]
-        return spreading.for_claim(turn.queue_ids, own, time.monotonic(), prefetches=connection.reserve > 0)
+    def _allocation_for(self, claimant: Claimant) -> Allocate:
+        """Returns the function that chooses a claim's tasks: by priority and queue weight, or in dispatch order."""
+        if claimant.policy is Policy.STRICT:
+            return Allocation(self._credits, claimant.namespace_id)
+        return in_order
 
-    def _resume(self, application_id: str) -> None:
+    def _throttle(self, application_id: str) -> None:
+        """Gives the application no further turn until the throttle admits it, which is usually at once.
+
+        The claim that has just begun is not delayed. It already counts towards `claims_at_once`, so other applications
+        would have to wait with it.
+        """
+        self._scheduler.set_throttled(application_id, is_throttled=True)
+        self._admit(application_id, partial(self._end_throttling, application_id))
+
+    def _end_throttling(self, application_id: str) -> None:
         self._scheduler.set_throttled(application_id, is_throttled=False)
         self._dispatch_soon()
 
-    async def _run(
+    async def _await_claim(
         self, turn: ClaimTurn, allocate: Allocate, connection: WorkerConnection, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
-        """Awaits a claim and reports its outcome, which is None if it failed or did not run."""
+        """Awaits a claim and reports its end, even if it raises. Otherwise it would count as running forever."""
         outcome: ClaimOutcome | None = None
         began_ns = time.time_ns()
         try:
             outcome = await claim
         finally:
-            # Report a failed claim too, or it would count as running forever. Any reservations that it made expire,
-            # and the next cycle claims again.
-            if outcome is None:
-                self._filling_queues.difference_update(turn.queue_ids)
-                self._scheduler.finished(turn, None, time.monotonic())
+            if outcome is None:  # It failed or did not run. Any reservations that it made will expire.
+                self._last_claims.record_failure(turn)
+                self._scheduler.claim_failed(turn, time.monotonic())
             else:
-                self._claimed(turn, connection, outcome, began_ns)
+                self._claim_committed(turn, connection, outcome, began_ns)
                 if isinstance(allocate, Allocation):
-                    allocate.keep()  # The claim has committed, so save the credits that it spent.
+                    allocate.keep()  # The queues that it served have used their share of the weighted round robin.
             self._dispatch_soon()
 
-    def _claimed(self, turn: ClaimTurn, connection: WorkerConnection, outcome: ClaimOutcome, began_ns: int) -> None:
-        """Reports a committed claim to the scheduler, and delivers its tasks to the connection."""
-        offers = outcome.offers
-        if outcome.may_have_more:
-            for queue_id in turn.queue_ids:
-                self._scheduler.announce_work(queue_id=queue_id, is_certain=False)
-        is_short = 0 < len(offers) < turn.limit
-        self._scheduler.finished(
-            turn,
-            len(offers),
-            time.monotonic(),
-            exhausted=is_short,
-            needs_free_slot=outcome.needs_free_slot,
-            left_to_others=outcome.left_to_others,
-        )
+    def _claim_committed(
+        self, turn: ClaimTurn, connection: WorkerConnection, outcome: ClaimOutcome, began_ns: int
+    ) -> None:
+        """Records a committed claim, and delivers its tasks to the connection."""
+        self._report_to_scheduler(turn, outcome)
         self.races.note(connection.connection_id, outcome, expected_work=not turn.is_speculative)
-        self._note_share(turn, outcome, prefetches=connection.reserve > 0)
-        self._note_limits(turn, outcome)
-        self._note_backlog(turn, outcome)
+        self._last_claims.record(turn, outcome)
+        self._set_timers_to_claim_again(turn, outcome, prefetches=connection.reserve > 0)
+        offers = outcome.offers
         if offers:
             tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
             connection.deliver(offers)  # A connection that has closed releases them.
 
-    def _note_backlog(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers whether the claim's queues ran out of tasks, and whether they filled the claim."""
+    def _report_to_scheduler(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
+        if outcome.may_have_more:  # Announcing work first keeps the scheduler from suspending the queues.
+            for queue_id in turn.queue_ids:
+                self._scheduler.announce_work(queue_id=queue_id, is_certain=False)
         claimed = len(outcome.offers)
-        if claimed < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK):
-            self._exhausted_queues.update(turn.queue_ids)
-        else:
-            self._exhausted_queues.difference_update(turn.queue_ids)
-        if claimed == turn.limit:
-            self._filling_queues.update(turn.queue_ids)
-        else:
-            self._filling_queues.difference_update(turn.queue_ids)
+        self._scheduler.claim_committed(
+            turn,
+            claimed,
+            time.monotonic(),
+            exhausted=0 < claimed < turn.limit,
+            needs_free_slot=outcome.needs_free_slot,
+            left_to_others=outcome.left_to_others,
+        )
 
-    def _note_share(self, turn: ClaimTurn, outcome: ClaimOutcome, *, prefetches: bool) -> None:
-        """Arranges another claim for the tasks that were left to other workers, in case none takes them."""
-        if not outcome.left_to_others:
-            self._shared_queues.difference_update(turn.queue_ids)
-            return
-        self._shared_queues.update(turn.queue_ids)
-        # A worker that prefetches leaves tasks only when its slots are full, so its next finish causes that claim. For
-        # others, a timer does. A turn has one waitlist, so naming its first queue resumes all its queues.
-        if not prefetches:
-            asyncio.get_running_loop().call_later(
-                self._patience_seconds + _TIMER_SLACK_SECONDS, self.work_found, turn.queue_ids[:1]
-            )
-
-    def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once.
-
-        If a start rate or a hold allows another start before the next cycle, it also sets a timer to claim then.
-        """
-        # A claim that got some tasks does not say why it got no more, so any limit that applies may be the cause.
-        is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
-        # An empty claim across several queues may hide that one of them is at its limit.
-        may_hide_limit = turn.claimant.policy is Policy.STRICT and not outcome.offers and not outcome.is_unlimited
-        if is_short or may_hide_limit or outcome.reason in _QUEUE_REASONS:
-            self._limited_queues.update(turn.queue_ids)
-        if is_short or outcome.reason is EmptyReason.APPLICATION_LIMIT:
-            self._limited_applications.add(turn.claimant.application_id)
-        if outcome.needs_free_slot:
-            self._slow_queues.update(turn.queue_ids)
+    def _set_timers_to_claim_again(self, turn: ClaimTurn, outcome: ClaimOutcome, *, prefetches: bool) -> None:
+        """Arranges another claim for tasks that the worker may take after some time, which no hint would announce."""
+        # The other workers may not take the tasks that were left to them. A worker that prefetches needs no timer: it
+        # leaves tasks only when its slots are full, so its next finish causes a claim.
+        if outcome.left_to_others and not prefetches:
+            self._claim_again_after(self._patience_seconds + _TIMER_SLACK_SECONDS, turn)
+        # A start rate or a hold allows the next start at `retry_at`.
         if outcome.retry_at is not None:
             seconds = (outcome.retry_at - self._database_now_us()) / US_PER_SECOND
             if seconds < self._scheduler.limits.cycle_seconds:  # Otherwise the next cycle claims first.
-                asyncio.get_running_loop().call_later(max(0.0, seconds), self.work_found, turn.queue_ids[:1])
+                self._claim_again_after(max(0.0, seconds), turn)
 
-    def work_found(self, queue_ids: Iterable[str]) -> None:
-        """Lifts the suspensions of queues that are known to have work."""
-        for queue_id in queue_ids:
-            self._scheduler.announce_work(queue_id=queue_id)
-        self._dispatch_soon()
+    def _claim_again_after(self, seconds: float, turn: ClaimTurn) -> None:
+        # The queues of a turn share one waitlist, so work in the first resumes them all.
+        asyncio.get_running_loop().call_later(seconds, self.work_found, turn.queue_ids[:1])
 
-    async def scan_unpolled_queues(self) -> None:
-        """Finds work in the queues that connections with many queues skipped in this cycle.
-
-        Hints announce accepted tasks, but not tasks that became due or were released on another server.
-        """
-        if queue_ids := self._scheduler.unpolled_queues():
-            self.work_found(await self._pool.run(lambda: self._with_work(queue_ids)))
+    # -- The server
 
     def measure(self) -> None:
         """Updates the metrics of the scheduler."""
@@ -481,8 +540,6 @@ class Dispatcher:
         telemetry.OCCUPANCY.set(occupancy.running / self._scheduler.limits.claims_at_once)
         telemetry.EMPTY_ANSWERS.set(occupancy.empty_answers)
 
-    # -- Shutting down
-
     def shut_down(self) -> None:
         """Cancels waiting requests. Running claims finish, and their connections release the tasks."""
         self._scheduler.shut_down()
@@ -491,4 +548,4 @@ class Dispatcher:
 
     @property
     def claims_running(self) -> int:
-        return len(self._claims.tasks)
+        return len(self._running_claims.tasks)

@@ -4,22 +4,15 @@
       queue       The queues of an application take turns. In a STRICT namespace, a session's queues count as one.
         waitlist  Connections are served in the order of their requests.
 
-A connection that would only prefetch tasks into its reserve (its room beyond its slots) is served after those
-that have a free slot.
+A connection with a free slot is served before those that would only prefetch tasks.
 
 Within a round, the application with fewer running attempts goes first, then the least recently served. An application
 that could not be served for a while joins the current round, and a new one joins the next. Turns therefore cannot be
 saved up, or gained by reconnecting. While two applications are both waiting, neither gets more than two turns between
 two turns of the other, however many queues and connections they have.
 
-A STRICT namespace always serves higher priorities first, and calls a task *urgent* if its priority is above 0.
-
-`scheduler.py` puts connections on waitlists and suspends waitlists that have no work. This module chooses among the
-*open* waitlists, which are those with a request that can be served now. A queue is open if it has an open waitlist.
-An application is open if it has an open queue, is not paused, and has no running claim.
-
-A *cycle* is the polling interval. In each, a connection may make only a few *speculative* claims, for which no work is
-expected. One that has used them up is *paced*.
+Only what is servable takes part. A waitlist is servable if a claim may run for one of its connections now, and a queue
+if one of its waitlists is. An application needs a servable queue, and must be neither throttled nor claiming already.
 """
 
 from __future__ import annotations
@@ -39,8 +32,8 @@ QueueKey = tuple[str, tuple[str, ...]]  # (namespace, queue ids)
 class WaitlistKey(NamedTuple):
     """Identifies the connections for which a claim would return the same tasks, so that they share an empty result.
 
-    Connections with no free slot for an urgent task have a separate waitlist, because their empty result says nothing
-    about urgent tasks. So do silent workers (see `silent_workers.py`).
+    A task is urgent if it has a priority above 0 in a STRICT namespace. Connections with no free slot for one have a
+    separate waitlist, because their empty result says nothing about urgent tasks. So do silent workers.
     """
 
     namespace_id: str
@@ -51,11 +44,26 @@ class WaitlistKey(NamedTuple):
     is_silent: bool
 
 
-class Pacing(StrEnum):
-    """Selects which claims count towards a connection's limit per cycle (`ORBIT_CLAIM_PACING`)."""
+class Membership(NamedTuple):
+    """The waitlists on which a connection may wait."""
 
-    WORK = "work"  # speculative claims
-    LITERAL = "literal"  # every claim
+    for_any_task: tuple[Waitlist, ...]
+    for_normal_tasks: tuple[Waitlist, ...] = ()  # in a STRICT namespace, while it has no free slot for an urgent task
+
+
+class Pacing(StrEnum):
+    """Selects which claims are speculative, and so count towards a connection's limit per cycle (`pacing.py`)."""
+
+    WORK = "work"  # those for which no work is expected
+    LITERAL = "literal"  # all
+
+
+class Announced(Enum):
+    """What the scheduler has been told about new work for a waitlist."""
+
+    NOTHING = auto()
+    POSSIBLE_WORK = auto()  # For example, a task has become due in some queue of the application.
+    CERTAIN_WORK = auto()  # For example, a task was submitted to this queue.
 
 
 class RequestState(Enum):
@@ -75,24 +83,23 @@ class Connection:
     id: Hashable
     claimant: Claimant
     application: Application
-    waitlist_sets: tuple[tuple[Waitlist, ...], ...]  # with a free urgent slot, then without one
+    membership: Membership
     waitlists: tuple[Waitlist, ...] = ()  # the waitlists that it is on now
     state: RequestState = RequestState.IDLE
     free_capacity: int = 0  # how many more tasks it has asked for
-    reserve: int = 0  # this much of `capacity` would wait for a slot
-    urgent_capacity: int | None = None  # how much of `capacity` may be urgent tasks; None means all
-    speculative_claims: int = (
-        0  # how many of its claims count against the limit of the cycle `speculative_claims_cycle`
-    )
-    speculative_claims_cycle: int = -1  # -1 until its first such claim
-    last_claim_was_full: bool = False  # its last claim got all that it asked for
-    capacity_grew_since_claim: bool = False  # it has freed capacity since its last claim began
+    reserve: int = 0  # how many tasks its worker prefetches beyond its slots
+    urgent_capacity: int | None = None  # how much of `free_capacity` may be urgent tasks; None means all
+    speculative_claims: int = 0
+    speculative_claims_cycle: int | None = None  # the cycle in which they were counted
+    last_claim_was_full: bool = False  # it got as many tasks as it asked for
+    capacity_grew_since_claim: bool = False
 
     @property
     def eligible_waitlists(self) -> tuple[Waitlist, ...]:
         """The waitlists that it belongs on, which depend on whether it can take an urgent task."""
-        # Outside STRICT namespaces there is only one set, so the last is also the first.
-        return self.waitlist_sets[-1 if self.urgent_capacity == 0 else 0]
+        if self.urgent_capacity == 0 and self.membership.for_normal_tasks:
+            return self.membership.for_normal_tasks
+        return self.membership.for_any_task
 
     @property
     def free_slots(self) -> int:
@@ -102,6 +109,11 @@ class Connection:
     def has_backlog(self) -> bool:
         """Whether more tasks are likely: its last claim was full, and it has freed capacity since."""
         return self.last_claim_was_full and self.capacity_grew_since_claim
+
+    def subtract_capacity(self, claimed: int) -> None:
+        self.free_capacity = max(0, self.free_capacity - claimed)
+        if self.urgent_capacity is not None:
+            self.urgent_capacity = max(0, self.urgent_capacity - claimed)
 
 
 Request = tuple[Connection, int]  # a waiting connection and its ticket, a number that rises with each request
@@ -124,7 +136,7 @@ def _first_of(tickets: dict[Connection, int]) -> Request | None:
 
 @dataclass(eq=False, slots=True)
 class Waitlist:
-    """A queue of connections for which a claim would return the same tasks."""
+    """The connections for which a claim would return the same tasks."""
 
     key: WaitlistKey
     queue: Queue
@@ -132,11 +144,30 @@ class Waitlist:
     member_count: int = 0  # registered connections, waiting or not
     waiting: dict[Connection, int] = field(default_factory=dict)  # -> ticket; tickets rise, so the first is the oldest
     paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
-    is_suspended: bool = False  # its last claim found nothing, so it is suspended
-    expects_work: bool = False  # a hint announced work, and no claim has exhausted it
-    hinted: bool = False  # a hint arrived after its last claim began, so that result may be out of date
-    hinted_known_work: bool = False  # a hint since its last claim began announced work as certain
-    claims_that_left_tasks: int = 0  # the claims in a row, since the last hint, that left tasks to other workers
+    is_suspended: bool = False  # its last claim found nothing more
+    expects_work: bool = False  # tasks are known to be waiting, so its next claim is not speculative
+    announced_since_claim: Announced = Announced.NOTHING  # since its last claim began, which may have missed that work
+    claims_that_left_tasks: int = 0  # the claims in a row that left tasks to other workers (`spreading.py`)
+
+    def claim_began(self) -> None:
+        """Forgets the announcements so far, because the claim will see their work."""
+        if self.announced_since_claim is not Announced.NOTHING:
+            self.claims_that_left_tasks = 0  # There may be new tasks, so every connection gets another chance.
+        self.announced_since_claim = Announced.NOTHING
+
+    def claim_ended(self, *, was_full: bool, left_to_others: bool) -> None:
+        """Updates what is known about the remaining work."""
+        if left_to_others:
+            self.claims_that_left_tasks += 1
+        else:
+            self.claims_that_left_tasks = 0
+        if not was_full:  # The known work is used up, unless more was announced during the claim.
+            self.expects_work = self.announced_since_claim is Announced.CERTAIN_WORK
+
+    @property
+    def is_aware_of_work(self) -> bool:
+        """Whether a further announcement of work would change nothing."""
+        return self.announced_since_claim is Announced.CERTAIN_WORK and self.expects_work and not self.is_suspended
 
     def serves(self, *, paced: bool) -> bool:
         """Returns whether a claim may run here. `paced` means that the connection has no claims left in this cycle."""
@@ -165,11 +196,14 @@ class Waitlist:
 
     @property
     def another_may_take_left_tasks(self) -> bool:
-        """Whether the last claim left tasks to other workers, and one with a free slot has not yet had its turn."""
+        """Whether the last claim left tasks to other workers, and one with a free slot has not yet had its turn.
+
+        For example, A, B and C all have free slots. After the claims of A and B, the two connections A and C are
+        waiting, so one has not tried. After the third claim only two are waiting, A and B, and both have tried.
+        """
         if not self.claims_that_left_tasks:
             return False
         with_free_slot = sum(connection.free_slots > 0 for connection in (*self.waiting, *self.paced))
-        # A connection that has passed is back on the waitlist, so `with_free_slot` includes it.
         return self.claims_that_left_tasks <= with_free_slot
 
     def has_free_slot_besides(self, connection: Connection) -> bool:
@@ -184,9 +218,9 @@ class Queue:
     application: Application
     number: int  # unique; breaks ties in the heap
     last_turn: int  # the application's `turns` when this queue was last served
-    waitlist_count: int = 0  # how many it has, open or not
+    waitlist_count: int = 0
     servable_waitlists: dict[Waitlist, None] = field(default_factory=dict)
-    is_in_rotation: bool = False  # in its application's heap
+    is_in_rotation: bool = False
 
 
 @dataclass(eq=False, slots=True)
@@ -197,12 +231,12 @@ class Application:
     round: int  # the round in which it gets its next turn
     last_served: int  # a rising number, not a time
     connection_count: int = 0
-    is_claiming: bool = False  # one of its claims is running
+    is_claiming: bool = False
     is_throttled: bool = False
     queues: dict[QueueKey, Queue] = field(default_factory=dict)
     servable_queue_count: int = 0
     turns: int = 0  # how many turns it has had
-    # The rotation: a heap of (last turn, number, queue). A closed queue stays in it until it reaches the top.
+    # A heap of (last turn, number, queue). A queue that is no longer servable stays in it until it reaches the top.
     rotation: list[tuple[int, int, Queue]] = field(default_factory=list)
 
     def add_to_rotation(self, queue: Queue) -> None:
@@ -212,7 +246,7 @@ class Application:
             queue.is_in_rotation = True
 
     def next_queue(self) -> Queue:
-        """Returns the open queue whose turn was longest ago, and drops the closed queues before it."""
+        """Returns the servable queue whose turn was longest ago, and drops the queues before it from the rotation."""
         while True:
             _last_turn, _number, queue = self.rotation[0]
             if queue.servable_waitlists:
@@ -234,7 +268,7 @@ class ApplicationRoundRobin:
 
     def __init__(self) -> None:
         self.applications: dict[str, Application] = {}
-        self._servable: dict[Application, None] = {}  # could be served now
+        self._servable: dict[Application, None] = {}
         self._round = 0
         self._numbers = count(1)
 
@@ -286,24 +320,25 @@ class ApplicationRoundRobin:
         self.drop_if_unused(application)
 
     def refresh(self, waitlists: Iterable[Waitlist]) -> None:
-        """Opens or closes these waitlists, their queues and their applications, by whether they can be served now."""
+        """Updates whether these waitlists are servable, and with them their queues and applications."""
         for waitlist in waitlists:
             queue, application = waitlist.queue, waitlist.queue.application
-            opens = waitlist.first() is not None
-            if opens == (waitlist in queue.servable_waitlists):
+            is_servable = waitlist.first() is not None
+            was_servable = waitlist in queue.servable_waitlists
+            if is_servable == was_servable:
                 continue
-            was_open = bool(queue.servable_waitlists)
-            if opens:
+            was_queue_servable = bool(queue.servable_waitlists)
+            if is_servable:
                 queue.servable_waitlists[waitlist] = None
                 application.add_to_rotation(queue)
             else:
                 del queue.servable_waitlists[waitlist]
-            if was_open != bool(queue.servable_waitlists):
-                application.servable_queue_count += 1 if opens else -1
+            if was_queue_servable != bool(queue.servable_waitlists):
+                application.servable_queue_count += 1 if is_servable else -1
                 self.refresh_application(application)
 
     def refresh_application(self, application: Application) -> None:
-        """Opens or closes the application. One that missed rounds while it was closed joins the current round."""
+        """Updates whether the application is servable. One that has missed rounds joins the current round."""
         if application.servable_queue_count == 0 or application.is_claiming or application.is_throttled:
             self._servable.pop(application, None)
         elif application not in self._servable:

@@ -143,7 +143,10 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
         self.now += seconds
         turn = self.turns.pop(which % len(self.turns))
         claimed = {"full": turn.limit, "some": turn.limit // 2, "none": 0, "failed": None}[answer]
-        self.scheduler.finished(turn, claimed, self.now, exhausted=exhausted)
+        if claimed is None:
+            self.scheduler.claim_failed(turn, self.now)
+        else:
+            self.scheduler.claim_committed(turn, claimed, self.now, exhausted=exhausted)
         self.model.finished(turn.connection_id, claimed, self.now, exhausted)
 
     @rule(

@@ -17,192 +17,29 @@ Only the claim itself runs in a thread. All other code here runs on the event lo
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import Protocol
 
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.candidates import queues_with_work
-from tasks_app.domain.tasks.claims.values import (
-    Allocate,
-    ClaimOutcome,
-    ClaimRequest,
-    EmptyReason,
-    Offer,
-    Share,
-    in_order,
-)
+from tasks_app.domain.tasks.claims.values import Allocate, ClaimOutcome, ClaimRequest, in_order
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing
-from tasks_app.rules.attempt_items import Claimant, Starter
+from tasks_app.rules.attempt_items import Claimant
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
 from workers_app import telemetry
 from workers_app.background import Background
-from workers_app.claiming.peers import Peers, Slots
+from workers_app.claiming.last_claims import LastClaims
+from workers_app.claiming.peers import Peers
 from workers_app.claiming.races import Races
+from workers_app.claiming.registrations import Registration, WorkerConnection
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
 from workers_app.claiming.silent_workers import SilentWorkerFilter
 from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Spreading
 from workers_app.claiming.tier_shares import Allocation, Credits
 from workers_app.event_queries import Interest
-
-
-class WorkerConnection(Protocol):
-    """A connection as the dispatcher sees it."""
-
-    connection_id: str
-
-    @property
-    def slots(self) -> int:
-        """How many tasks the worker can run at once."""
-
-    @property
-    def reserve(self) -> int:
-        """How many tasks the worker prefetches beyond its slots."""
-
-    @property
-    def slow_keys(self) -> frozenset[tuple[str, str | None]]:
-        """The fairness keys, each with its queue, whose latest task on this worker was too slow to prefetch more."""
-
-    @property
-    def starter_for_claims(self) -> Starter | None:
-        """The worker, if a claim may start attempts for it. None if claims only reserve tasks for it."""
-
-    def capacity_after(self, ended: int) -> int:
-        """The number of tasks to claim once `ended` attempts have finished."""
-
-    def deliver(self, offers: Sequence[Offer]) -> None:
-        """Receives committed reservations, which the connection must offer or release."""
-
-
-@dataclass(slots=True)
-class Registration:
-    """A registered connection, the queues and handlers that it may claim, and the rules that restrict its claims."""
-
-    connection: WorkerConnection
-    claimant: Claimant
-    spreading: Spreading
-    silent_filter: SilentWorkerFilter | None = None  # set while the worker is silent
-
-    def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float) -> ClaimRequest:
-        """Returns the request for a turn. `allocate` chooses among the tasks that the worker could take."""
-        connection = self.connection
-        if self.silent_filter is None:
-            slow_keys = connection.slow_keys
-            share = self._share(turn, now)
-        else:
-            allocate = self.silent_filter.restrict(allocate, turn.queue_ids, now)
-            # A claim that stops at a slow key's task is repeated at once if a slot is free. The filter may keep the
-            # slots free, so such a claim would repeat without pause.
-            slow_keys = frozenset()
-            share = None
-        return ClaimRequest(
-            self.claimant,
-            turn.queue_ids,
-            turn.limit,
-            turn.urgent_limit,
-            allocate,
-            starter=connection.starter_for_claims,
-            starts_ahead=connection.reserve > 0,
-            free_slots=turn.free_slots,
-            slow_keys=slow_keys,
-            is_speculative=turn.is_speculative,
-            share=share,
-        )
-
-    def _share(self, turn: ClaimTurn, now: float) -> Share:
-        """Returns the function that limits this claim to its worker's share of the waiting tasks."""
-        connection = self.connection
-        own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
-        return self.spreading.for_claim(turn.queue_ids, own, now, prefetches=connection.reserve > 0)
-
-
-_QUEUE_LIMIT_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, EmptyReason.KEY_LIMIT)
-
-
-class LastClaims:
-    """Sorts the queues and applications by what their latest claims have found."""
-
-    def __init__(self, scheduler: ClaimScheduler) -> None:
-        self._scheduler = scheduler
-        self.backlogged_queues: set[str] = set()  # The claim got all the tasks that it asked for.
-        self.exhausted_queues: set[str] = set()  # The claim asked for more tasks than there were.
-        self.limited_queues: set[str] = set()  # A limit may have stopped the claim.
-        self.limited_applications: set[str] = set()
-        self._queues_needing_free_slot: set[str] = set()  # The next task is probably too slow to be prefetched.
-        self._queues_left_to_others: set[str] = set()  # The claim took only its worker's share (`spreading.py`).
-
-    # -- What claims have found
-
-    def record(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers the outcome of a committed claim."""
-        is_full = len(outcome.offers) == turn.limit
-        ran_out_of_tasks = len(outcome.offers) < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK)
-        _set_included(self.backlogged_queues, turn.queue_ids, is_full)
-        _set_included(self.exhausted_queues, turn.queue_ids, ran_out_of_tasks)
-        _set_included(self._queues_left_to_others, turn.queue_ids, outcome.left_to_others)
-        if outcome.needs_free_slot:
-            self._queues_needing_free_slot.update(turn.queue_ids)
-        self._record_limits(turn, outcome)
-
-    def _record_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers which limits may have stopped the claim. In doubt, it assumes that a limit did."""
-        has_limits = not outcome.is_unlimited
-        # A claim that got some tasks does not say why it got no more.
-        may_be_any_limit = has_limits and 0 < len(outcome.offers) < turn.limit
-        # A STRICT claim gives one reason for several queues. One may be empty while another is at its limit.
-        may_be_queue_limit = has_limits and not outcome.offers and turn.claimant.policy is Policy.STRICT
-        if may_be_any_limit or may_be_queue_limit or outcome.reason in _QUEUE_LIMIT_REASONS:
-            self.limited_queues.update(turn.queue_ids)
-        if may_be_any_limit or outcome.reason is EmptyReason.APPLICATION_LIMIT:
-            self.limited_applications.add(turn.claimant.application_id)
-
-    def record_failure(self, turn: ClaimTurn) -> None:
-        self.backlogged_queues.difference_update(turn.queue_ids)
-
-    # -- What has changed since
-
-    def permit_freed(self, hint: Hint) -> None:
-        """Resumes the claims that a limit of the queue, the application or a resource key had stopped."""
-        if hint.queue_id in self.limited_queues:
-            self.limited_queues.discard(hint.queue_id)
-            self._scheduler.announce_work(queue_id=hint.queue_id)
-        if hint.application_id in self.limited_applications:
-            self.limited_applications.discard(hint.application_id)
-            self._scheduler.announce_work(application_id=hint.application_id)
-        if hint.resource_key:
-            # The queues of a namespace share its resource keys, so the task that gets the permit may be in any of them.
-            self._scheduler.announce_work(namespace_id=hint.namespace_id, resource_key=True, is_certain=False)
-
-    def slot_freed(self, claimant: Claimant) -> None:
-        """Resumes the claims in this worker's queues whose next task was waiting for a free slot."""
-        for queue_id in self._queues_needing_free_slot.intersection(claimant.queue_ids):
-            self._queues_needing_free_slot.discard(queue_id)
-            self._scheduler.announce_work(queue_id=queue_id)
-
-    def shares_changed(self, claimant: Claimant) -> None:
-        """Resumes the claims in this worker's queues that left tasks to others, because its load has changed."""
-        for queue_id in self._queues_left_to_others.intersection(claimant.queue_ids):
-            self._queues_left_to_others.discard(queue_id)
-            self._scheduler.announce_work(queue_id=queue_id)
-
-    def worker_left(self, claimant: Claimant) -> None:
-        """Lets other workers take its share, and forgets whether its queues had a backlog."""
-        self.shares_changed(claimant)
-        self.exhausted_queues.difference_update(claimant.queue_ids)
-        self.backlogged_queues.difference_update(claimant.queue_ids)
-
-
-def _set_included(queues: set[str], queue_ids: tuple[str, ...], is_included: bool) -> None:
-    """Adds `queue_ids` to the set, or removes them from it."""
-    if is_included:
-        queues.update(queue_ids)
-    else:
-        queues.difference_update(queue_ids)
-
 
 # The throttle. It takes an application's id and a function, which it calls once the application may claim again.
 Admit = Callable[[str, Callable[[], None]], object]

@@ -42,7 +42,7 @@ SILENCE_US_MAX = 60 * US_PER_SECOND
 
 
 class Offers:
-    """Keeps one worker supplied with tasks. It implements the dispatcher's `WorkerConnection`.
+    """Keeps one worker supplied with tasks. It implements `WorkerConnection` (`claiming/registrations.py`).
 
     `on_released` is called after tasks were released because they could not be offered.
     """

@@ -1,0 +1,60 @@
+"""Limits how often a connection makes speculative claims, which look for tasks although none are expected.
+
+Time is divided into cycles (`ORBIT_SCAN_CYCLE_MS`), and a connection may make a few speculative claims in each. After
+that it is paced: until the next cycle, it claims only where work is expected. For example, an idle worker with ten
+queues polls four of them in a cycle. If a task is then submitted to a fifth, the worker still claims it at once.
+"""
+
+from workers_app.claiming.rounds import Connection, Pacing, Waitlist
+
+
+class Pacer:
+    """Counts the cycles, and each connection's speculative claims in the current one."""
+
+    def __init__(self, pacing: Pacing, *, cycle_seconds: float, claims_per_cycle: int) -> None:
+        self.pacing = pacing
+        self.cycle = 0
+        self._cycle_seconds = cycle_seconds
+        self._claims_per_cycle = claims_per_cycle
+        self._cycle_began: float | None = None
+
+    def advance(self, now: float) -> bool:
+        """Moves on to the cycle that contains `now`, and returns whether that is a new one."""
+        if self._cycle_began is None:
+            self._cycle_began = now
+        cycles = int((now - self._cycle_began) // self._cycle_seconds)
+        if cycles < 1:
+            return False
+        self._cycle_began += cycles * self._cycle_seconds
+        self.cycle += cycles
+        return True
+
+    @property
+    def next_cycle_at(self) -> float | None:
+        """When the next cycle begins, or None before the first call of `advance`."""
+        if self._cycle_began is None:
+            return None
+        return self._cycle_began + self._cycle_seconds
+
+    def is_speculative(self, connection: Connection, waitlist: Waitlist) -> bool:
+        """Whether the connection's claim for this waitlist would count towards its limit."""
+        if self.pacing is Pacing.LITERAL:
+            return True
+        return not (waitlist.expects_work or connection.has_backlog)
+
+    def is_paced(self, connection: Connection) -> bool:
+        """Whether the connection has used up this cycle's claims, and has no reason to expect more tasks."""
+        if connection.speculative_claims_cycle != self.cycle or connection.speculative_claims < self._claims_per_cycle:
+            return False
+        return self.pacing is Pacing.LITERAL or not connection.has_backlog
+
+    def count_speculative_claim(self, connection: Connection) -> None:
+        if connection.speculative_claims_cycle != self.cycle:
+            connection.speculative_claims_cycle = self.cycle
+            connection.speculative_claims = 0
+        connection.speculative_claims += 1
+
+    def use_up_claims(self, connection: Connection) -> None:
+        """Leaves the connection no speculative claims for the rest of this cycle."""
+        connection.speculative_claims_cycle = self.cycle
+        connection.speculative_claims = self._claims_per_cycle

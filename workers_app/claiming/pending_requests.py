@@ -1,0 +1,85 @@
+"""Limits how many requests for tasks are pending, that is, waiting on waitlists or running (`ORBIT_CLAIM_PENDING`).
+
+At the limit, a new request displaces one that cannot be served now, such as that of a worker whose queues are empty.
+A request that is displaced, or that finds none to displace, is unqueued. It waits at least until the next cycle, and
+then goes before all newer requests, so that none starves.
+"""
+
+from collections import OrderedDict
+
+from workers_app.claiming.pacing import Pacer
+from workers_app.claiming.rounds import Connection, RequestState
+from workers_app.claiming.waitlists import Waitlists
+
+
+class PendingRequests:
+    """Admits requests to the waitlists. A connection has at most one request, so it stands for its request here."""
+
+    def __init__(self, waitlists: Waitlists, pacer: Pacer, *, pending_max: int) -> None:
+        self._waitlists = waitlists
+        self._pacer = pacer
+        self._pending_max = pending_max
+        self.pending: dict[Connection, None] = {}
+        self.unqueued: OrderedDict[Connection, int] = OrderedDict()  # with the cycle in which it was turned away
+
+    def add(self, connection: Connection) -> None:
+        """Admits a new request, unless an unqueued one has to go first or there is no room."""
+        if not self._is_unqueued_request_due() and self._make_room():
+            self._admit(connection)
+        else:
+            self._turn_away(connection)
+
+    def admit_unqueued(self) -> None:
+        """Admits the requests that were turned away in an earlier cycle, oldest first, while there is room."""
+        while self._is_unqueued_request_due() and self._make_room():
+            connection, _cycle = self.unqueued.popitem(last=False)
+            self._admit(connection)
+
+    def withdraw(self, connection: Connection) -> None:
+        """Removes the connection's request, unless its claim is running."""
+        if connection.state is RequestState.RUNNING:
+            return
+        self._waitlists.leave(connection)
+        self.pending.pop(connection, None)
+        self.unqueued.pop(connection, None)
+        connection.state = RequestState.IDLE
+
+    def complete(self, connection: Connection) -> None:
+        """Removes a request whose claim has ended."""
+        self.pending.pop(connection, None)
+        connection.state = RequestState.IDLE
+
+    def _is_unqueued_request_due(self) -> bool:
+        """Whether a request has been unqueued since an earlier cycle."""
+        if not self.unqueued:
+            return False
+        oldest_cycle = next(iter(self.unqueued.values()))
+        return oldest_cycle < self._pacer.cycle
+
+    def _make_room(self) -> bool:
+        """Returns whether another request fits. If necessary, displaces one that cannot be served now."""
+        if len(self.pending) < self._pending_max:
+            return True
+        blocked = next((connection for connection in self.pending if _is_blocked(connection)), None)
+        if blocked is None:
+            return False
+        self.withdraw(blocked)
+        self._turn_away(blocked)
+        return True
+
+    def _admit(self, connection: Connection) -> None:
+        self.pending[connection] = None
+        self._waitlists.join(connection)
+
+    def _turn_away(self, connection: Connection) -> None:
+        connection.state = RequestState.UNQUEUED
+        self.unqueued[connection] = self._pacer.cycle
+
+
+def _is_blocked(connection: Connection) -> bool:
+    """Whether the request waits although no claim could run for it now, even if it were its turn."""
+    if connection.state is RequestState.RUNNING:
+        return False
+    is_paced = connection.state is RequestState.PACED
+    can_be_served = any(waitlist.serves(paced=is_paced) for waitlist in connection.waitlists)
+    return connection.application.is_throttled or not can_be_served

@@ -1,0 +1,82 @@
+"""Keeps what the dispatcher knows about one worker's connection, and builds the requests for that worker's claims."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from tasks_app.domain.tasks.claims.values import Allocate, ClaimRequest, Offer, Share
+from tasks_app.rules.attempt_items import Claimant, Starter
+from workers_app.claiming.peers import Slots
+from workers_app.claiming.scheduler import ClaimTurn
+from workers_app.claiming.silent_workers import SilentWorkerFilter
+from workers_app.claiming.spreading import Spreading
+
+
+class WorkerConnection(Protocol):
+    """A connection as the dispatcher sees it."""
+
+    connection_id: str
+
+    @property
+    def slots(self) -> int:
+        """How many tasks the worker can run at once."""
+
+    @property
+    def reserve(self) -> int:
+        """How many tasks the worker prefetches beyond its slots."""
+
+    @property
+    def slow_keys(self) -> frozenset[tuple[str, str | None]]:
+        """The fairness keys, each with its queue, whose latest task on this worker was too slow to prefetch more."""
+
+    @property
+    def starter_for_claims(self) -> Starter | None:
+        """The worker, if a claim may start attempts for it. None if claims only reserve tasks for it."""
+
+    def capacity_after(self, ended: int) -> int:
+        """The number of tasks to claim once `ended` attempts have finished."""
+
+    def deliver(self, offers: Sequence[Offer]) -> None:
+        """Receives committed reservations, which the connection must offer or release."""
+
+
+@dataclass(slots=True)
+class Registration:
+    """A registered connection, the queues and handlers that it may claim, and the rules that restrict its claims."""
+
+    connection: WorkerConnection
+    claimant: Claimant
+    spreading: Spreading
+    silent_filter: SilentWorkerFilter | None = None  # set while the worker is silent
+
+    def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float) -> ClaimRequest:
+        """Returns the request for a turn. `allocate` chooses among the tasks that the worker could take."""
+        connection = self.connection
+        if self.silent_filter is None:
+            slow_keys = connection.slow_keys
+            share = self._share(turn, now)
+        else:
+            allocate = self.silent_filter.restrict(allocate, turn.queue_ids, now)
+            # A claim that stops at a slow key's task is repeated at once if a slot is free. The filter may keep the
+            # slots free, so such a claim would repeat without pause.
+            slow_keys = frozenset()
+            share = None
+        return ClaimRequest(
+            self.claimant,
+            turn.queue_ids,
+            turn.limit,
+            turn.urgent_limit,
+            allocate,
+            starter=connection.starter_for_claims,
+            starts_ahead=connection.reserve > 0,
+            free_slots=turn.free_slots,
+            slow_keys=slow_keys,
+            is_speculative=turn.is_speculative,
+            share=share,
+        )
+
+    def _share(self, turn: ClaimTurn, now: float) -> Share:
+        """Returns the function that limits this claim to its worker's share of the waiting tasks."""
+        connection = self.connection
+        own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
+        return self.spreading.for_claim(turn.queue_ids, own, now, prefetches=connection.reserve > 0)

@@ -1,0 +1,196 @@
+"""Groups connections into waitlists, and suspends the waitlists that have no work.
+
+Connections share a waitlist if their claims would return the same tasks. Suppose that ten identical workers wait for an
+empty queue. The first one's claim finds nothing and suspends the waitlist, so the other nine do not repeat the query.
+The waitlist resumes when work is announced for it, or when the next cycle begins.
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import count
+from typing import Literal
+
+from tasks_app.rules.attempt_items import Claimant
+from tasks_app.states import Policy
+from workers_app.claiming.pacing import Pacer
+from workers_app.claiming.rounds import (
+    Announced,
+    Application,
+    ApplicationRoundRobin,
+    Connection,
+    Membership,
+    RequestState,
+    Waitlist,
+    WaitlistKey,
+)
+
+Location = tuple[Literal["queue", "namespace", "application"], str]  # where work is announced, with the id
+
+
+class Waitlists:
+    """All waitlists of a server. It tells the round robin whenever it changes which of them can be served."""
+
+    def __init__(self, round_robin: ApplicationRoundRobin, pacer: Pacer, *, suspended_max: int) -> None:
+        self._round_robin = round_robin
+        self._pacer = pacer
+        self._suspended_max = suspended_max
+        self._by_key: dict[WaitlistKey, Waitlist] = {}
+        self._by_location: dict[Location, dict[Waitlist, None]] = {}
+        self._paced: dict[Connection, None] = {}
+        self._tickets = count(1)  # They give the order in which connections joined.
+        self.suspended: OrderedDict[Waitlist, None] = OrderedDict()  # least recently used first
+
+    # -- Members: a waitlist exists for as long as a registered connection may wait on it
+
+    def add_member(self, application: Application, claimant: Claimant, *, is_silent: bool = False) -> Membership:
+        """Returns the waitlists on which this claimant may wait, and keeps them until `remove_member` is called.
+
+        In a STRICT namespace one claim covers all of the worker's queues, so they share a waitlist. In an AGED
+        namespace each queue has its own, and no task is urgent.
+        """
+        handler_refs = frozenset(claimant.handler_refs)  # The keys share this set, because it may have thousands.
+
+        def add_to(queue_ids: tuple[str, ...], *, takes_urgent: bool) -> Waitlist:
+            namespace_id, resource_keys = claimant.namespace_id, claimant.resource_keys
+            key = WaitlistKey(namespace_id, queue_ids, handler_refs, resource_keys, takes_urgent, is_silent)
+            waitlist = self._get_or_create(application, key)
+            waitlist.member_count += 1
+            return waitlist
+
+        if claimant.policy == Policy.STRICT:
+            all_queues = tuple(sorted(claimant.queue_ids))
+            return Membership(
+                for_any_task=(add_to(all_queues, takes_urgent=True),),
+                for_normal_tasks=(add_to(all_queues, takes_urgent=False),),
+            )
+        distinct_queues = dict.fromkeys(claimant.queue_ids)
+        return Membership(for_any_task=tuple(add_to((queue_id,), takes_urgent=True) for queue_id in distinct_queues))
+
+    def remove_member(self, membership: Membership) -> None:
+        """Undoes `add_member`, and deletes the waitlists that have no other member."""
+        for waitlist in (*membership.for_any_task, *membership.for_normal_tasks):
+            waitlist.member_count -= 1
+            if not waitlist.member_count:
+                self._delete(waitlist)
+
+    def _get_or_create(self, application: Application, key: WaitlistKey) -> Waitlist:
+        waitlist = self._by_key.get(key)
+        if waitlist is None:
+            queue = self._round_robin.queue(application, (key.namespace_id, key.queue_ids))
+            queue.waitlist_count += 1
+            waitlist = self._by_key[key] = Waitlist(key, queue, self._pacer.pacing)
+            for location in _locations_of(waitlist):
+                self._by_location.setdefault(location, {})[waitlist] = None
+        return waitlist
+
+    def _delete(self, waitlist: Waitlist) -> None:
+        self._resume(waitlist)
+        del self._by_key[waitlist.key]
+        for location in _locations_of(waitlist):
+            del self._by_location[location][waitlist]
+            if not self._by_location[location]:
+                del self._by_location[location]
+        queue = waitlist.queue
+        queue.waitlist_count -= 1
+        if not queue.waitlist_count:
+            del queue.application.queues[queue.key]
+
+    # -- Waiting
+
+    def join(self, connection: Connection) -> None:
+        """Puts the connection at the end of its waitlists."""
+        is_paced = self._pacer.is_paced(connection)
+        connection.state = RequestState.PACED if is_paced else RequestState.WAITING
+        connection.waitlists = connection.eligible_waitlists
+        ticket = next(self._tickets)
+        if is_paced:
+            self._paced[connection] = None
+        for waitlist in connection.waitlists:
+            tickets = waitlist.paced if is_paced else waitlist.waiting
+            tickets[connection] = ticket
+            if waitlist.is_suspended:
+                self.suspended.move_to_end(waitlist)
+        self._round_robin.refresh(connection.waitlists)
+
+    def leave(self, connection: Connection) -> None:
+        """Takes the connection off its waitlists."""
+        waitlists, connection.waitlists = connection.waitlists, ()
+        self._paced.pop(connection, None)
+        for waitlist in waitlists:
+            waitlist.waiting.pop(connection, None)
+            waitlist.paced.pop(connection, None)
+        self._round_robin.refresh(waitlists)
+
+    def rejoin(self, connection: Connection) -> None:
+        """Puts a waiting connection at the end again, because it belongs on other waitlists or is no longer paced."""
+        self.leave(connection)
+        self.join(connection)
+
+    def of_queue(self, queue_id: str) -> Iterable[Waitlist]:
+        """Returns the waitlists that an announcement of work in this queue reaches."""
+        return self._by_location.get(("queue", queue_id), {})
+
+    def unpolled(self) -> list[Waitlist]:
+        """Returns the waitlists that may have work, but that nobody polls because all their connections are paced."""
+        with_paced = {waitlist for connection in self._paced for waitlist in connection.waitlists}
+        return [waitlist for waitlist in with_paced if not waitlist.is_suspended and waitlist.first() is None]
+
+    # -- Suspending and resuming
+
+    def suspend(self, waitlist: Waitlist) -> None:
+        """Suspends the waitlist, which the caller then refreshes. If too many are suspended, another one resumes."""
+        waitlist.is_suspended = True
+        waitlist.claims_that_left_tasks = 0
+        self.suspended[waitlist] = None
+        if len(self.suspended) > self._suspended_max:
+            least_recently_used = next(iter(self.suspended))
+            self._resume(least_recently_used)
+            self._round_robin.refresh([least_recently_used])
+
+    def announce_work(
+        self, locations: Sequence[Location], *, handler_ref: int | None, resource_key: bool, is_certain: bool
+    ) -> None:
+        """Resumes the waitlists that are in all of `locations` and could run the task. The narrowest must be first."""
+        candidates = self._by_location.get(locations[0], {}) if locations else self._by_key.values()
+        for waitlist in tuple(candidates):
+            if waitlist.is_aware_of_work:  # This is common, because a batch announces each of its tasks.
+                continue
+            if handler_ref is not None and handler_ref not in waitlist.key.handler_refs:
+                continue
+            if resource_key and not waitlist.key.resource_keys:
+                continue
+            if not set(locations).issubset(_locations_of(waitlist)):
+                continue
+            if is_certain:
+                waitlist.announced_since_claim = Announced.CERTAIN_WORK
+                waitlist.expects_work = True
+            elif waitlist.announced_since_claim is Announced.NOTHING:
+                waitlist.announced_since_claim = Announced.POSSIBLE_WORK
+            self._resume(waitlist)
+            self._round_robin.refresh([waitlist])
+
+    def begin_cycle(self) -> None:
+        """Lets every suspended waitlist and every paced connection poll again."""
+        suspended = tuple(self.suspended)
+        for waitlist in suspended:
+            self._resume(waitlist)
+        self._round_robin.refresh(suspended)
+        for connection in tuple(self._paced):
+            self.rejoin(connection)
+
+    def _resume(self, waitlist: Waitlist) -> None:
+        waitlist.is_suspended = False
+        self.suspended.pop(waitlist, None)
+
+
+def _locations_of(waitlist: Waitlist) -> Iterator[Location]:
+    """Yields the queues, namespace and application whose announcements reach the waitlist.
+
+    The waitlists of silent workers have none, so they poll only once per cycle.
+    """
+    if waitlist.key.is_silent:
+        return
+    for queue_id in waitlist.key.queue_ids:
+        yield "queue", queue_id
+    yield "namespace", waitlist.key.namespace_id
+    yield "application", waitlist.queue.application.name

@@ -7,7 +7,6 @@ decision: the next states of the task and the attempt. `losses` counts a task's 
 demand, whether an attempt's worker declared its handler to be atomic or to have a reconcile function.
 """
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -15,41 +14,28 @@ from typing import Any
 
 from django.conf import settings
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.attempts import late_reports, task_errors
 from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.ordering import late_attempts
 from tasks_app.domain.tasks.records import inquiry_rows
 from tasks_app.domain.tasks.records.inquiry_rows import Declarations
 from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow
-from tasks_app.domain.tasks.workflows import steps, waits
+from tasks_app.domain.tasks.workflows import waits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
-from tasks_app.models import Task
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait, error_json
-from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
+from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait
+from tasks_app.rules.endings import DRAIN_EXPIRED, Ending, Report, ending_of
 from tasks_app.shared.backoff import jitter_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
-_ERROR_MESSAGES = {
-    WORKER_LOST: "the worker was lost and the task has no retries left",
-    ATTEMPT_TIMEOUT: "the attempt took longer than its timeout (attempt_timeout_ms)",
-    STEP_UNKNOWN: "a step was started, but its outcome is unknown",
-}
-_RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
-_DRAINED_MESSAGE = "the worker shut down before the task had finished, and the task has no retries left"
-_RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
 _REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
-
-# The fencing token and the digest of the accepted report, by the IDs of the attempt and its task.
-_StoredAttempts = dict[tuple[str, str], tuple[int, bytes | None]]
 
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
     """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
     # After an outage every report is late, so the first late one reads the stored attempts for the whole batch.
-    read_stored_attempts = cache(partial(_stored_attempts, ledger.tx, items))
+    read_stored_attempts = cache(partial(late_reports.stored_attempts, ledger.tx, items))
     declarations = Declarations(ledger.tx, tasks.rows.values())
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
@@ -62,7 +48,9 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
         elif report_key in committed:
             result = replace(committed[report_key], answer=Answer.ALREADY)
         elif running_row is None:
-            result = _finish_late(ledger, item, digest, tasks.rows.get(item.ref.task_id), read_stored_attempts())
+            result = late_reports.finish_late(
+                ledger, item, digest, tasks.rows.get(item.ref.task_id), read_stored_attempts()
+            )
         else:
             result = _finish_running(ledger, item, digest, running_row, declarations)
         if result.answer is Answer.COMMITTED:
@@ -148,40 +136,6 @@ def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
     return None
 
 
-def _stored_attempts(tx: Tx, items: Sequence[FinishItem]) -> _StoredAttempts:
-    rows = tx.rows(
-        f"SELECT attempt_id, task_id, fencing_token, report_digest FROM orbit_attempt{tx.dialect.force_primary_key()}"
-        f" WHERE attempt_id IN ({dialect.placeholders(items)})",
-        [item.ref.attempt_id for item in items],
-    )
-    return {(attempt_id, task_id): (token, digest) for attempt_id, task_id, token, digest in rows}
-
-
-def _finish_late(
-    ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow | None, stored: _StoredAttempts
-) -> Result:
-    """Handles a report for an attempt that has already ended. The first late report is stored for operators."""
-    tx, ref = ledger.tx, item.ref
-    token, accepted_digest = stored.get((ref.attempt_id, ref.task_id), (None, None))
-    if row is None or row.namespace_id != ref.namespace_id or token != ref.fencing_token:
-        return Result(ref.attempt_id, Answer.LOST)
-    if accepted_digest is not None and bytes(accepted_digest) == digest:
-        return Result(ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
-    # If the task is UNKNOWN, its inquiry is put off: the attempt was active just now, so it is too early to ask.
-    inquiry_rows.restart_wait(tx, row, ref)
-    if item.outcome is Report.LEASE_ENDED:  # This report has no outcome, so only the attempt's end is recorded.
-        ledger.also(*late_attempts.ended_statement(ref.attempt_id))
-        return Result(ref.attempt_id, Answer.LOST)
-    report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
-    if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
-        report = {"outcome": item.outcome.name}  # Erasure runs only once, so a result or error would stay forever.
-    ledger.also(
-        "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
-        [json.dumps(report, ensure_ascii=False), tx.now_us, ref.attempt_id],
-    )
-    return Result(ref.attempt_id, Answer.LOST)
-
-
 def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
     """Ends the attempt of a locked RUNNING task whose lease has expired. A batch can share its `declarations`."""
     tx = ledger.tx
@@ -226,7 +180,7 @@ def _decide_ending(
 
 def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
     """Moves a RUNNING task to the state in `ending`. `item` is the worker's report, if there is one."""
-    error, error_code = _error_to_store(row, ending, item)
+    error, error_code = task_errors.error_to_store(row, ending, item)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error, "error_code": error_code}
     if ending.state is TaskState.SUCCEEDED:
         result = item.result if item is not None else None
@@ -240,32 +194,6 @@ def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
     # The ledger needs to know of a loss, because a lost atomic attempt may have committed its work.
     is_lost = ending.losses > row.losses or ending.attempt_state is AttemptState.LOST
     ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=is_lost)
-
-
-def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:
-    """Returns the task's error, as JSON, and its code. If Orbit's own error is used, the worker's becomes its cause."""
-    reported = reported_code = None
-    if item is not None and item.error is not None:
-        reported, reported_code = item.error_json(), item.error.code
-    own_code = ending.error_code
-    is_lost = ending.attempt_state is AttemptState.LOST
-    # An expired lease has no report. A loss that a worker reports must look the same, so the report is not stored.
-    if is_lost and not own_code:
-        return None, None
-    prefer_own = is_lost or reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
-    if not own_code or not prefer_own:
-        return reported, reported_code
-    details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
-    message = _own_message(own_code, reported_code, is_retried=ending.retry_at is not None)
-    return error_json(own_code, message, details, cause=reported), own_code
-
-
-def _own_message(code: str, reported_code: str | None, *, is_retried: bool) -> str:
-    if code == WORKER_LOST and reported_code == DRAIN_EXPIRED:
-        return _RETRIED_DRAIN_MESSAGE if is_retried else _DRAINED_MESSAGE
-    if code == WORKER_LOST and is_retried:
-        return _RETRIED_LOSS_MESSAGE
-    return _ERROR_MESSAGES[code]
 
 
 def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:

@@ -1,0 +1,42 @@
+"""Chooses the error that a task stores when an attempt ends."""
+
+from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.domain.tasks.workflows import steps
+from tasks_app.rules.attempt_items import FinishItem, error_json
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Ending
+from tasks_app.states import AttemptState, TaskState
+
+_ERROR_MESSAGES = {
+    WORKER_LOST: "the worker was lost and the task has no retries left",
+    ATTEMPT_TIMEOUT: "the attempt took longer than its timeout (attempt_timeout_ms)",
+    STEP_UNKNOWN: "a step was started, but its outcome is unknown",
+}
+_RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
+_DRAINED_MESSAGE = "the worker shut down before the task had finished, and the task has no retries left"
+_RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
+
+
+def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:
+    """Returns the task's error, as JSON, and its code. If Orbit's own error is used, the worker's becomes its cause."""
+    reported = reported_code = None
+    if item is not None and item.error is not None:
+        reported, reported_code = item.error_json(), item.error.code
+    own_code = ending.error_code
+    is_lost = ending.attempt_state is AttemptState.LOST
+    # An expired lease has no report. A loss that a worker reports must look the same, so the report is not stored.
+    if is_lost and not own_code:
+        return None, None
+    prefer_own = is_lost or reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
+    if not own_code or not prefer_own:
+        return reported, reported_code
+    details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
+    message = _own_message(own_code, reported_code, is_retried=ending.retry_at is not None)
+    return error_json(own_code, message, details, cause=reported), own_code
+
+
+def _own_message(code: str, reported_code: str | None, *, is_retried: bool) -> str:
+    if code == WORKER_LOST and reported_code == DRAIN_EXPIRED:
+        return _RETRIED_DRAIN_MESSAGE if is_retried else _DRAINED_MESSAGE
+    if code == WORKER_LOST and is_retried:
+        return _RETRIED_LOSS_MESSAGE
+    return _ERROR_MESSAGES[code]

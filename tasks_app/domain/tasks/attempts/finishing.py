@@ -1,21 +1,19 @@
 """Ends an attempt, when its worker reports an outcome or its lease expires.
 
-`rules/endings.py` decides what happens to the task, and this module records it. `attempts.move` runs the transaction.
-
-A `Report` is the outcome that the worker states, or LEASE_ENDED if the attempt stopped without one. An `Ending` is the
-decision: the next states of the task and the attempt. `losses` counts a task's lost attempts. `Declarations` reads, on
-demand, whether an attempt's worker declared its handler to be atomic or to have a reconcile function.
+`rules/endings.py` decides the attempt's `Ending`: whether the task succeeds, fails, is retried, waits or becomes
+UNKNOWN. This module gathers the facts for that decision, and records it. `attempts.move` runs the transaction.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from django.conf import settings
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.attempts import late_reports, task_errors
+from tasks_app.domain.tasks.attempts.late_reports import LateReports
+from tasks_app.domain.tasks.attempts.task_errors import error_to_store
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.records import inquiry_rows
 from tasks_app.domain.tasks.records.inquiry_rows import Declarations
@@ -34,8 +32,7 @@ _REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Repor
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
     """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
-    # After an outage every report is late, so the first late one reads the stored attempts for the whole batch.
-    read_stored_attempts = cache(partial(late_reports.stored_attempts, ledger.tx, items))
+    late_reports = LateReports(ledger, items)
     declarations = Declarations(ledger.tx, tasks.rows.values())
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
@@ -48,9 +45,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
         elif report_key in committed:
             result = replace(committed[report_key], answer=Answer.ALREADY)
         elif running_row is None:
-            result = late_reports.finish_late(
-                ledger, item, digest, tasks.rows.get(item.ref.task_id), read_stored_attempts()
-            )
+            result = late_reports.answer(item, digest, tasks.rows.get(item.ref.task_id))
         else:
             result = _finish_running(ledger, item, digest, running_row, declarations)
         if result.answer is Answer.COMMITTED:
@@ -62,66 +57,85 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
 def _finish_running(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
 ) -> Result:
-    """Ends a running attempt as its worker reports. The task then waits, is retried or ends."""
+    """Ends a running attempt as its worker reports, and moves its task on. An invalid report leaves it running."""
     tx, attempt_id = ledger.tx, item.ref.attempt_id
-    ending = _decide_ending(
-        tx,
-        row,
-        item.outcome,
-        declarations,
-        ends_with_drain=_ends_with_drain(item),
-        retryable=item.retryable,
-        retry_requested=item.retry_requested,
-        retry_after_ms=item.retry_after_ms,
-    )
+    ending = _decide_ending(tx, row, item, declarations)
     message = _validation_error(tx, item, ending)
     if message is not None:
         return Result(attempt_id, Answer.INVALID, message=message)
     _record_metrics(tx, row, item, ending)
-    if item.snooze is not None:  # A hold is for the other tasks, so it applies even if this one is canceled or expired.
-        _add_hold(ledger, row, item.snooze)
+    if item.snooze is not None:
+        _hold_other_tasks(ledger, row, item.snooze)
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
-    if item.snooze is not None and ending.event is EventType.WAITING:
-        _snooze(ledger, row, attempt_id, item.snooze)
-    elif item.wait is not None and ending.event is EventType.WAITING:
-        waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
-    else:
-        _apply_ending(ledger, row, ending, item)
-        # A wait with an error is a retry that the task asked for. Here the task was canceled or has expired instead,
-        # so no event counts the retry. This happens to a Celery task whose retry has moved to another queue.
-        if item.wait is not None and item.error is not None:
-            ledger.count_retry(row)
+    _move_task(ledger, row, ending, item)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 
-def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> None:
-    """Records the attempt's run time after the commit, or counts its lost lease."""
-    if item.outcome is not Report.LEASE_ENDED:
-        run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
-        tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
-    elif ending.losses > row.losses:
-        tx.after_commit(telemetry.LEASES_LOST.inc)
+def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
+    """Ends the attempt of a locked RUNNING task whose lease has expired. A batch can share its `declarations`."""
+    tx = ledger.tx
+    assert row.attempt_id is not None
+    ledger.end_attempt(row.attempt_id, AttemptState.LOST)
+    ending = _decide_ending(tx, row, item=None, declarations=declarations or Declarations(tx, [row]))
+    _end_or_retry(ledger, row, ending, item=None)
+    tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
-def _snooze(ledger: Ledger, row: TaskRow, attempt_id: str, snooze: Snooze) -> None:
-    """Suspends the task for the time that it asked for, and notes that on its attempt."""
-    until = ledger.tx.now_us + snooze.after_ms * US_PER_MS
-    ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
-    waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
+# -- Deciding
 
 
-def _ends_with_drain(item: FinishItem) -> bool:
+def _decide_ending(tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations) -> Ending:
+    """Returns how the attempt ends. `item` is the worker's report, which an expired lease does not have.
+
+    If nobody knows whether the attempt took effect, the ending depends on what its worker declared about the handler.
+    After a crash, for example, an atomic task may be retried, whereas a task with a reconcile function becomes UNKNOWN
+    and gets an inquiry, which this function opens. Reading the declaration takes a query, so a first decision is made
+    without it, and stands unless the effect is in doubt.
+    """
+    assert row.attempt_id is not None
+    report = Report.LEASE_ENDED if item is None else item.outcome
+    decide = partial(
+        ending_of,
+        report=report,
+        now_us=tx.now_us,
+        max_losses=settings.ORBIT.max_losses,
+        random_unit=jitter_of(row.attempt_id),
+    )
+    running = row.as_running()
+    if item is not None:
+        decide = partial(
+            decide, retryable=item.retryable, retry_requested=item.retry_requested, retry_after_ms=item.retry_after_ms
+        )
+        if _was_stopped_by_shutdown(item):
+            running = replace(running, ends_with_drain=True)
+    if report in _REPORTS_THAT_MAY_RETRY and _may_have_waited(row):
+        running = replace(running, waits=waits.count(tx, row.task_id))  # Waits do not lengthen a retry's backoff.
+
+    ending = decide(running)
+    if not _is_effect_in_doubt(row, report, ending):
+        return ending
+    declared = declarations.of(row)
+    inquiry_rows.open_if_declared(tx, row, declared)
+    has_reconcile = declared.kind is InquiryKind.TASK
+    return decide(replace(running, is_atomic=declared.is_atomic, has_reconcile=has_reconcile))
+
+
+def _was_stopped_by_shutdown(item: FinishItem) -> bool:
     """Whether the worker gave up the attempt because it was shutting down and its time for that ran out."""
     return item.outcome is Report.LEASE_ENDED and item.error is not None and item.error.code == DRAIN_EXPIRED
 
 
-def _add_hold(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
-    """Keeps the other tasks of the queue or fairness key from starting during the snooze, if it asks for that."""
-    until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
-    if snooze.hold is Hold.QUEUE:
-        ledger.holds.add(row.queue_id, None, until)
-    elif snooze.hold is Hold.FAIRNESS_KEY and row.fairness_key is not None:
-        ledger.holds.add(row.queue_id, row.fairness_key, until)
+def _may_have_waited(row: TaskRow) -> bool:
+    """Whether an earlier attempt may have ended in a wait. If all of them were lost, no query need count the waits."""
+    earlier_attempts = row.attempts - 1
+    return earlier_attempts > row.losses
+
+
+def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ending) -> bool:
+    """Whether the attempt may have taken effect unnoticed, so that repeating or failing the task could be wrong."""
+    if ending.retry_at is not None:
+        return not row.retry_on_request  # A task asks for a retry only if it knows that its attempt had no effect.
+    return ending.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
 
 
 def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
@@ -136,52 +150,64 @@ def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
     return None
 
 
-def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
-    """Ends the attempt of a locked RUNNING task whose lease has expired. A batch can share its `declarations`."""
-    tx = ledger.tx
-    assert row.attempt_id is not None
-    ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    ending = _decide_ending(tx, row, Report.LEASE_ENDED, declarations or Declarations(tx, [row]))
-    _apply_ending(ledger, row, ending, None)
-    tx.after_commit(telemetry.LEASES_LOST.inc)
+# -- Recording
 
 
-def _decide_ending(
-    tx: Tx, row: TaskRow, report: Report, declarations: Declarations, *, ends_with_drain: bool = False, **retry: Any
-) -> Ending:
-    """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for.
+def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> None:
+    """Records the attempt's run time after the commit, or counts its lost lease."""
+    if item.outcome is not Report.LEASE_ENDED:
+        run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
+        tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
+    elif ending.losses > row.losses:
+        tx.after_commit(telemetry.LEASES_LOST.inc)
 
-    If the outcome is in doubt, it decides again with what the worker declared about the handler: whether it is atomic
-    or has a reconcile function. That takes a query, which the other endings are spared.
+
+def _hold_other_tasks(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
+    """Keeps the other tasks of the queue or fairness key from starting during the snooze, if it asks for that.
+
+    For example, a task has met the rate limit of an API that the others call too. The hold therefore applies even if
+    this task does not snooze after all, because it was canceled or has expired.
     """
-    assert row.attempt_id is not None
-    jitter = jitter_of(row.attempt_id)
-    max_losses = settings.ORBIT.max_losses
-    running = row.as_running()
-    if ends_with_drain:
-        running = replace(running, ends_with_drain=True)
-    # An attempt that ended in a wait is not a failed try. Counting the waits takes a query, which is needed only if an
-    # earlier attempt ended without being lost.
-    may_have_waited = row.attempts > row.losses + 1
-    if may_have_waited and report in _REPORTS_THAT_MAY_RETRY:
-        running = replace(running, waits=waits.count(tx, row.task_id))
-    decide = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
-    ending = decide(running=running)
-    may_be_in_doubt = ending.state is TaskState.UNKNOWN or ending.retry_at is not None or report is Report.LEASE_ENDED
-    if not may_be_in_doubt:
-        return ending
-    if ending.retry_at is not None and row.retry_on_request:
-        return ending  # The task asked for this retry, so its outcome is known.
-    declared = declarations.of(row)
-    inquiry_rows.open_if_declared(tx, row, declared)
-    has_reconcile = declared.kind is InquiryKind.TASK
-    return decide(running=replace(running, is_atomic=declared.is_atomic, has_reconcile=has_reconcile))
+    until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
+    if snooze.hold is Hold.QUEUE:
+        ledger.holds.add(row.queue_id, None, until)
+    elif snooze.hold is Hold.FAIRNESS_KEY and row.fairness_key is not None:
+        ledger.holds.add(row.queue_id, row.fairness_key, until)
 
 
-def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
+def _move_task(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem) -> None:
+    """Lets the task snooze or wait if it asked to, and otherwise ends or retries it."""
+    may_wait = ending.event is EventType.WAITING  # A task that was canceled or has expired may not.
+    if may_wait and item.snooze is not None:
+        _snooze(ledger, row, item.ref.attempt_id, item.snooze)
+    elif may_wait and item.wait is not None:
+        waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
+    else:
+        _end_or_retry(ledger, row, ending, item)
+        _count_retry_of_ended_task(ledger, row, item)
+
+
+def _snooze(ledger: Ledger, row: TaskRow, attempt_id: str, snooze: Snooze) -> None:
+    """Suspends the task for the time that it asked for, and notes that on its attempt."""
+    until = ledger.tx.now_us + snooze.after_ms * US_PER_MS
+    ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
+    waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
+
+
+def _count_retry_of_ended_task(ledger: Ledger, row: TaskRow, item: FinishItem) -> None:
+    """Counts a retry that the worker has reported, although the task has ended and so has no event for it.
+
+    A worker reports Celery's `self.retry()` as a wait with an error. If the retry goes to another queue, a new task
+    continues there, and the worker has this one canceled. The statistics should still show a retry.
+    """
+    if item.wait is not None and item.error is not None:
+        ledger.count_retry(row)
+
+
+def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
     """Moves a RUNNING task to the state in `ending`. `item` is the worker's report, if there is one."""
-    error, error_code = task_errors.error_to_store(row, ending, item)
-    changes: dict[str, Any] = {"losses": ending.losses, "error": error, "error_code": error_code}
+    error = error_to_store(row, ending, item)
+    changes: dict[str, Any] = {"losses": ending.losses, "error": error.json, "error_code": error.code}
     if ending.state is TaskState.SUCCEEDED:
         result = item.result if item is not None else None
         changes |= {"result": result or "null", "error": None, "error_code": None}
@@ -189,9 +215,9 @@ def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
         changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
         changes |= _priority_of_retry(ledger, row)
     data: dict[str, Any] = {"attempt": row.attempts}
-    if error_code is not None:
-        data["error_code"] = error_code
-    # The ledger needs to know of a loss, because a lost atomic attempt may have committed its work.
+    if error.code is not None:
+        data["error_code"] = error.code
+    # A lost atomic attempt may have committed its work, so the ledger opens an inquiry before it lets such a task fail.
     is_lost = ending.losses > row.losses or ending.attempt_state is AttemptState.LOST
     ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=is_lost)
 

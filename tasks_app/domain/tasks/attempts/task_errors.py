@@ -1,4 +1,10 @@
-"""Chooses the error that a task stores when an attempt ends."""
+"""Chooses the error that a task stores when an attempt ends: the worker's, or Orbit's own.
+
+For example, an attempt is stopped at its timeout, and its worker reports the exception that this raised. If the task is
+retried, it stores that exception. If it fails, it stores ATTEMPT_TIMEOUT, with the exception as the cause.
+"""
+
+from typing import NamedTuple
 
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.workflows import steps
@@ -16,22 +22,32 @@ _DRAINED_MESSAGE = "the worker shut down before the task had finished, and the t
 _RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
 
 
-def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:
-    """Returns the task's error, as JSON, and its code. If Orbit's own error is used, the worker's becomes its cause."""
-    reported = reported_code = None
+class StoredError(NamedTuple):
+    """A task's columns `error` and `error_code`."""
+
+    json: str | None
+    code: str | None
+
+
+_NO_ERROR = StoredError(None, None)
+
+
+def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> StoredError:
+    """Returns the task's error. `item` is the worker's report, if there is one."""
+    reported = _NO_ERROR
     if item is not None and item.error is not None:
-        reported, reported_code = item.error_json(), item.error.code
+        reported = StoredError(item.error_json(), item.error.code)
     own_code = ending.error_code
     is_lost = ending.attempt_state is AttemptState.LOST
-    # An expired lease has no report. A loss that a worker reports must look the same, so the report is not stored.
-    if is_lost and not own_code:
-        return None, None
-    prefer_own = is_lost or reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
-    if not own_code or not prefer_own:
-        return reported, reported_code
+    if not own_code:
+        # An expired lease has no report. A loss that a worker reports must look the same, so its error is left out.
+        return _NO_ERROR if is_lost else reported
+    own_takes_precedence = is_lost or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
+    if reported.json is not None and not own_takes_precedence:
+        return reported
     details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
-    message = _own_message(own_code, reported_code, is_retried=ending.retry_at is not None)
-    return error_json(own_code, message, details, cause=reported), own_code
+    message = _own_message(own_code, reported.code, is_retried=ending.retry_at is not None)
+    return StoredError(error_json(own_code, message, details, cause=reported.json), own_code)
 
 
 def _own_message(code: str, reported_code: str | None, *, is_retried: bool) -> str:

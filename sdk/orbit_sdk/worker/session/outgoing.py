@@ -27,8 +27,8 @@ from orbit_sdk.worker.session.messages import (
 
 T = TypeVar("T")
 
-LOG_SECONDS = 1.0  # How often the log lines of running attempts are sent.
-LOGS_PER_FRAME = 2  # Two items of the maximum size fit into a frame, even when every character is escaped.
+_LOG_ROUND_SECONDS = 1.0  # How often the log lines of running attempts are sent.
+_LOG_ITEMS_PER_FRAME = 2  # Two items of the maximum size fit into a frame, even when every character is escaped.
 
 
 class Outgoing:
@@ -43,8 +43,8 @@ class Outgoing:
         self.progress: deque[Attempt] = deque()  # Renewed early, because a renewal carries the progress.
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
         self.is_drain_due = False  # Whether the message `drain` must be sent.
-        self._next_logs_at = 0.0  # When the next periodic round of log lines begins.
-        self._due_logs: deque[str] = deque()  # The ids in `logs` whose lines are due.
+        self._next_log_round_at = 0.0  # When the next periodic round of log lines begins.
+        self._ids_left_in_log_round: deque[str] = deque()  # The ids in `logs` whose lines are due.
 
     def start_frames(self) -> list[str]:
         frames = []
@@ -66,11 +66,11 @@ class Outgoing:
         encode = finish_and_next_item if node_starts_next else finish_item
         item_of = partial(encode, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
         frames = []
-        ready = deque(takewhile(lambda attempt: attempt.attempt_id not in self.logs, self.finishes))
-        ready_count = len(ready)
-        while ready and self._requests.has_room_for("finish"):
-            frames.append(self._requests.batch("finish", ready, item_of, sent_at=now))
-        sent_count = ready_count - len(ready)
+        sendable = deque(takewhile(lambda attempt: attempt.attempt_id not in self.logs, self.finishes))
+        sendable_count = len(sendable)
+        while sendable and self._requests.has_room_for("finish"):
+            frames.append(self._requests.batch("finish", sendable, item_of, sent_at=now))
+        sent_count = sendable_count - len(sendable)
         for _ in range(sent_count):
             self.finishes.popleft()
         return frames
@@ -79,12 +79,12 @@ class Outgoing:
         """Yield the attempts whose `finish` can be sent soon, because few bytes of results are ahead of it."""
         if not self._requests.has_room_for("finish"):
             return
-        size = 0
+        bytes_ahead = 0
         for attempt in self.finishes:
             yield attempt
             if attempt.report is not None:
-                size += len(attempt.report.result or attempt.report.details or "")
-            if size > WINDOW_BYTES:
+                bytes_ahead += len(attempt.report.result or attempt.report.details or "")
+            if bytes_ahead > WINDOW_BYTES:
                 return
 
     def release_frames(self) -> list[str]:
@@ -104,27 +104,27 @@ class Outgoing:
 
         They are never sent twice, and they are dropped if the server does not accept logs.
         """
-        if now >= self._next_logs_at and not self._due_logs:
-            self._next_logs_at = now + LOG_SECONDS
-            self._due_logs.extend(self.logs)
+        if now >= self._next_log_round_at and not self._ids_left_in_log_round:
+            self._next_log_round_at = now + _LOG_ROUND_SECONDS
+            self._ids_left_in_log_round.extend(self.logs)
         frames = []
-        due = self._take_due_logs()
+        due = self._take_attempts_with_due_logs()
         while self._requests.has_bytes_left_for("log"):
             # `log_item` takes the lines out of the attempt, so it is called even if they are not sent.
-            items = [log_item(attempt) for attempt in islice(due, LOGS_PER_FRAME)]
+            items = [log_item(attempt) for attempt in islice(due, _LOG_ITEMS_PER_FRAME)]
             if not items:
                 break
             if server_accepts_logs:
                 frames.append(self._requests.frame("log", (), items))
         return frames
 
-    def _take_due_logs(self) -> Iterator[Attempt]:
+    def _take_attempts_with_due_logs(self) -> Iterator[Attempt]:
         """Remove and yield the attempts whose lines are due, beginning with those that delay a `finish`."""
         for attempt in self.finishes:
             if attempt.attempt_id in self.logs:
                 yield self.logs.pop(attempt.attempt_id)
-        while self._due_logs:
-            attempt_id = self._due_logs.popleft()
+        while self._ids_left_in_log_round:
+            attempt_id = self._ids_left_in_log_round.popleft()
             if attempt_id in self.logs:
                 yield self.logs.pop(attempt_id)
 

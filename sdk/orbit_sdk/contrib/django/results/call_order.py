@@ -27,11 +27,11 @@ class Listed(NamedTuple):
 
     created_at: datetime  # of the task in Orbit, or of the outbox entry if Orbit has no task
     result: OrbitTaskResult
-    call: CallKey | None  # None for a task without an outbox entry
+    call_key: CallKey | None  # None for a task without an outbox entry
 
 
-# `read(result_id, limit)` returns the results that follow that one in Orbit's order. None starts at the newest.
-Read = Callable[[str | None, int], list[Listed]]
+# `read_after(result_id, limit)` returns the results that follow that one in Orbit's order. None starts at the newest.
+ReadAfter = Callable[[str | None, int], list[Listed]]
 
 
 def call_key(entry: "OutboxEntry | None") -> CallKey | None:
@@ -48,31 +48,33 @@ def call_key(entry: "OutboxEntry | None") -> CallKey | None:
     return entry.created_at, min(entry.next_attempt_at, entry.created_at), entry_id
 
 
-def page_after(read: Read, before: str | None, before_call: CallKey | None, limit: int) -> list[OrbitTaskResult]:
-    """Return the page that follows the result `before`, whose sort key is `before_call`.
+def page_after(
+    read_after: ReadAfter, before: str | None, before_key: CallKey | None, limit: int
+) -> list[OrbitTaskResult]:
+    """Return the page that follows the result `before`, whose sort key is `before_key`.
 
     If all pages have the same `limit`, they list each result once.
     """
-    page = read(before, limit)
+    page = read_after(before, limit)
     if before is None:
         return [listed.result for listed in _in_call_order(page)]
 
     # This page may have a result whose call was later than that of `before`. Sorting may have shown that result above
     # `before` on the previous page, so the page must begin after the previous page's real end. The previous page
     # included `before`, so it can have shown at most `limit - 1` of these results.
-    if _has_later_call(page[: limit - 1], before_call):
-        previous_end = _end_of_page(read, before, limit)
+    if _has_later_call(page[: limit - 1], before_key):
+        previous_end = _find_last_read_id(read_after, before, limit)
         if previous_end != before:
-            page = read(previous_end, limit)
+            page = read_after(previous_end, limit)
 
-    ordered = _in_call_order(page)
-    # The user will continue from the last result shown. Check that `_end_of_page` can get from it to the real end.
-    if page and ordered[-1] is not page[-1]:
+    shown = _in_call_order(page)
+    # The user will continue from the last result shown. Check that `_find_last_read_id` can get from it to the real end.
+    if page and shown[-1] is not page[-1]:
         real_end = page[-1]
-        next_starts_after = _end_of_page(read, ordered[-1].result.id, limit)
+        next_starts_after = _find_last_read_id(read_after, shown[-1].result.id, limit)
         if next_starts_after != real_end.result.id:  # The next page would repeat results, so the real end stays last.
-            ordered = [*_in_call_order(page[:-1]), real_end]
-    return [listed.result for listed in ordered]
+            shown = [*_in_call_order(page[:-1]), real_end]
+    return [listed.result for listed in shown]
 
 
 def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
@@ -81,7 +83,7 @@ def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
     keys: list[tuple[CallKey, ...]] = []
     latest_key: tuple[CallKey, ...] = ()
     for listed in reversed(page):
-        key = latest_key if listed.call is None else (listed.call,)
+        key = latest_key if listed.call_key is None else (listed.call_key,)
         latest_key = max(latest_key, key)
         keys.append(key)
     pairs = sorted(zip(reversed(keys), page, strict=True), key=lambda pair: pair[0], reverse=True)
@@ -89,21 +91,21 @@ def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
 
 
 def _has_later_call(page: Sequence[Listed], call: CallKey | None) -> bool:
-    return call is not None and any(listed.call is not None and listed.call > call for listed in page)
+    return call is not None and any(listed.call_key is not None and listed.call_key > call for listed in page)
 
 
-def _end_of_page(read: Read, last_shown_id: str, limit: int) -> str:
+def _find_last_read_id(read_after: ReadAfter, last_shown_id: str, limit: int) -> str:
     """Find the page that shows `last_shown_id` last, and return the id of its last result in Orbit's order.
 
     Only the first pages are searched. If none of them fits, it returns `last_shown_id`.
     """
-    results = read(None, limit)
-    requested = limit
-    while len(results) == requested and requested < REREAD_RESULTS_MAX:
+    results = read_after(None, limit)
+    requested_count = limit
+    while len(results) == requested_count and requested_count < REREAD_RESULTS_MAX:
         if any(listed.result.id == last_shown_id for listed in results):
             break
-        results += read(results[-1].result.id, requested)
-        requested *= 2  # the total so far, because each read asks for as many as all earlier ones
+        results += read_after(results[-1].result.id, requested_count)
+        requested_count *= 2  # the total so far, because each read asks for as many as all earlier ones
 
     for start in range(0, len(results), limit):
         page = results[start : start + limit]

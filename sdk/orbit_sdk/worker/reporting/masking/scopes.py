@@ -19,7 +19,7 @@ def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
     It includes the effect of `masking_errors`.
     """
     # If a mask already applies, it stays in use.
-    return _applying(mask_for() or Mask(payload)) if when else nullcontext()
+    return _masking_block_and_its_errors(mask_for() or Mask(payload)) if when else nullcontext()
 
 
 def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[None]:
@@ -27,7 +27,7 @@ def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[Non
 
     Until there is such an exception, the payload's size costs nothing.
     """
-    return _masking_errors(payload) if when else nullcontext()
+    return _masking_only_errors(payload) if when else nullcontext()
 
 
 def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
@@ -39,7 +39,7 @@ def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManage
     scope = attempt_scope.current()
     mask = scope.mask if isinstance(scope.mask, Mask) else Mask(None, in_logging=in_logging)
     mask.add(values)
-    return _applying(mask) if in_logging else attempt_scope.entered(scope._replace(mask=mask))
+    return _masking_block_and_its_errors(mask) if in_logging else attempt_scope.entered(scope._replace(mask=mask))
 
 
 def masks_logging() -> bool:
@@ -60,9 +60,9 @@ def masked_json(value: object) -> object:
 
 
 @contextmanager
-def _applying(mask: Mask) -> Iterator[None]:
+def _masking_block_and_its_errors(mask: Mask) -> Iterator[None]:
     """Make `mask` the current one during the block, and attach it to an exception that leaves the block."""
-    _install_hooks()
+    _hook_into_logging_and_sentry()
     try:
         with attempt_scope.entered(attempt_scope.current()._replace(mask=mask)):
             yield
@@ -72,8 +72,8 @@ def _applying(mask: Mask) -> Iterator[None]:
 
 
 @contextmanager
-def _masking_errors(payload: object) -> Iterator[None]:
-    _install_hooks()
+def _masking_only_errors(payload: object) -> Iterator[None]:
+    _hook_into_logging_and_sentry()
     try:
         yield
     except BaseException as error:
@@ -81,7 +81,7 @@ def _masking_errors(payload: object) -> Iterator[None]:
         raise
 
 
-def _install_hooks() -> None:
+def _hook_into_logging_and_sentry() -> None:
     """Hook into logging and Sentry. This is repeated, because a program can configure them at any time."""
     log_records.install()
     sentry.install()

@@ -17,8 +17,7 @@ from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.encoding.wire import Response
 from orbit_sdk.shared.generated_keys import is_outbox_key
 from orbit_sdk.shared.outbox import pruning
-from tasks_app.domain.upkeep import short_history
-from tasks_app.domain.upkeep.retention import Retention
+from tasks_app.domain.upkeep.retention import Retention, generated_keys
 from tasks_app.models import IdempotencyRecord, Namespace
 from tasks_app.rules.endings import Report
 from tests.support.domain.retention import count, finished, prune, retain, upgrade
@@ -99,8 +98,8 @@ def test_entries_follow_their_tasks_and_kept_ones_are_not_asked_about_again(proj
     assert project.prune_on(6.9) == failed | succeeded
     assert project.prune_on(7.1) == project.prune_on(29.9) == failed
 
-    asked, release = [], short_history.release
-    monkeypatch.setattr(short_history, "release", lambda caller, keys: asked.extend(keys) or release(caller, keys))
+    asked, release = [], generated_keys.release
+    monkeypatch.setattr(generated_keys, "release", lambda caller, keys: asked.extend(keys) or release(caller, keys))
     assert (project.prune_on(29.9), asked) == (failed, [])
     assert project.prune_on(30.1) == set()
     assert set(IdempotencyRecord.objects.values_list("idempotency_key", flat=True)) == failed | {"mine"}

@@ -8,8 +8,9 @@ from django.conf import settings
 
 from bench.admin_pages.growth import Case
 from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
-from tasks_app.domain.upkeep import retention, short_history
-from tasks_app.domain.upkeep.retention_progress import Progress
+from tasks_app.domain.upkeep import retention
+from tasks_app.domain.upkeep.retention import generated_keys, pacing
+from tasks_app.domain.upkeep.retention.progress import Progress
 from tasks_app.models import RetentionProgress
 
 BATCH_ROWS = 100
@@ -23,7 +24,7 @@ def cases() -> Iterator[Case]:
         yield Case(f"Retention, a batch of {BATCH_ROWS}: {name}", partial(run_transaction, batch))
 
     # With this period, the callers' keys of the whole week lie where generated keys are looked for.
-    keys, progress = replace(kinds[short_history.GENERATED_KEYS], days=lambda: -1), Progress()
+    keys, progress = replace(kinds[generated_keys.GENERATED_KEYS], days=lambda: -1), Progress()
     _revisit(keys, progress)
     yield Case("Retention, the return to kept keys, or `orbit_prune`", partial(_revisit, keys, progress))
 
@@ -36,7 +37,7 @@ def cases() -> Iterator[Case]:
 
 def _oldest_expired(kind: retention.Kind, cutoff: int) -> Sequence[str]:
     with reading() as tx:
-        return kind.find(tx, kind.start, cutoff, retention.ROWS_MAX)[0][:BATCH_ROWS]
+        return kind.find(tx, kind.start, cutoff, pacing.ROWS_MAX)[0][:BATCH_ROWS]
 
 
 def _delete_and_roll_back(kind: retention.Kind, keys: Sequence[str], cutoff: int, tx: Tx) -> int:

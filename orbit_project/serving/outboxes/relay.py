@@ -38,7 +38,7 @@ from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Outcome, accept_some
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.domain.upkeep import short_history
+from tasks_app.domain.upkeep.retention import generated_keys
 from tasks_app.errors import (
     FailedPrecondition,
     IdempotencyConflict,
@@ -154,7 +154,7 @@ class Outbox:
         self._reopener = too_old.Reopener(lambda: self.connection, "")
         self._superseded = SupersededScan(self.execute, self._adapted)  # finds old entries that debouncing replaced
         # The pruner deletes old sent entries. `release` returns the keys whose succeeded tasks Orbit has deleted.
-        self._pruner = Pruner(self, lambda keys: short_history.release(self._principal(), keys), self._expire)
+        self._pruner = Pruner(self, lambda keys: generated_keys.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more.

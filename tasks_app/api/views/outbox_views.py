@@ -15,7 +15,7 @@ from tasks_app.api.description.openapi import Returns, operation
 from tasks_app.api.endpoints import Endpoint, reason_of
 from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
 from tasks_app.domain.tasks.workflows.children import flows_among
-from tasks_app.domain.upkeep import short_history
+from tasks_app.domain.upkeep.retention import generated_keys
 from tasks_app.errors import InvalidArgument
 from tasks_app.shared.outbox.bulk_cancels import SCOPES, UNFINISHED, CancelAnswer, CancelRequest
 from tasks_app.shared.outbox.commands import CANCELS_MAX
@@ -89,5 +89,5 @@ class OutboxRelease(Endpoint):
         # Stored keys are ASCII, so no other key can match. MySQL would also refuse to compare one with the column.
         ascii_keys = [key for key in keys if key.isascii()]
         # This returns the keys whose succeeded tasks have been deleted, so that the relay can delete their entries.
-        released = short_history.release(self.principal, ascii_keys)
+        released = generated_keys.release(self.principal, ascii_keys)
         return self.respond(released._asdict())

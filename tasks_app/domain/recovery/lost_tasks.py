@@ -30,8 +30,7 @@ from tasks_app.domain.tasks.submission.submission import IfHeld, Submission, acc
 from tasks_app.domain.tasks.submission.unique_keys import MARK_DIGITS, mark_of, new_task_id
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal, operator_of
-from tasks_app.domain.upkeep import short_history
-from tasks_app.domain.upkeep.retention import cutoff_of
+from tasks_app.domain.upkeep.retention import cutoff_of, short_history
 from tasks_app.errors import OrbitError, Unavailable
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import IdempotencyRecord, Operation, Task

@@ -1,9 +1,10 @@
 """orbit_prune: retention by hand."""
 
+import time
+
 import pytest
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.upkeep import retention
 from tasks_app.models import Task
 from tests.tasks_app.factories import Tenant, cancel, now, submit
 from tests.tasks_app.management.commands import output
@@ -18,7 +19,7 @@ def a_month_later(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
     submit(tenant)
     later = now() + 31 * DAY
     monkeypatch.setattr(Tx, "now_us", property(lambda self: later))
-    monkeypatch.setattr(retention.time, "sleep", lambda seconds: None)
+    monkeypatch.setattr(time, "sleep", lambda seconds: None)
 
 
 @pytest.mark.smoke

@@ -8,6 +8,7 @@ from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.ledger.failure_watches import confirm, watch
 from tasks_app.domain.upkeep import retention
 from tasks_app.domain.upkeep.erasure import erase_due
+from tasks_app.domain.upkeep.retention.kind import US_PER_DAY
 from tasks_app.ids import new_id
 from tasks_app.models import Erasure, Failure, FailureWatch, Node
 from tasks_app.rules.debounce import Debounce
@@ -88,8 +89,8 @@ def test_sensitive_arguments_are_kept_until_the_confirmation(tenant):
 def test_a_failure_is_pruned_with_its_task(tenant, monkeypatch):
     listed(tenant)
     failed(tenant)
-    later = f.now() + 100 * retention.US_PER_DAY
-    monkeypatch.setattr(retention, "database_now_us", lambda: later)
+    later = f.now() + 100 * US_PER_DAY
+    monkeypatch.setattr("tasks_app.domain.upkeep.retention.kind.database_now_us", lambda: later)
 
     for kind in retention.kinds():
         list(retention.run(kind))

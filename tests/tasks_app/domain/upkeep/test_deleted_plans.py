@@ -4,6 +4,7 @@ from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing
 from tasks_app.domain.upkeep import retention
+from tasks_app.domain.upkeep.retention import pacing
 from tasks_app.models import Plan, PlanVersion
 from tests.support.domain.plans import make
 from tests.support.domain.retention import in_days as in_days
@@ -13,7 +14,7 @@ from tests.tasks_app import factories as f
 
 
 def test_a_deleted_plan_goes_with_its_versions_unless_a_task_is_unfinished(tenant, in_days, monkeypatch):
-    monkeypatch.setattr(retention, "FIRST_BATCH_ROWS", 1)
+    monkeypatch.setattr(pacing, "FIRST_BATCH_ROWS", 1)
     live, busy, done, unused = (make(tenant, name) for name in ("live", "busy", "done", "unused"))
     firing.trigger(tenant.principal, done.pk, key="done")
     f.finish(f.run_one(tenant))

@@ -1,6 +1,7 @@
 """Retention with a distant database, with several nodes, and with many rows that must stay."""
 
 import threading
+import time
 
 import pytest
 from django.db import connection, transaction
@@ -8,7 +9,7 @@ from django.db import connection, transaction
 from orbit_project.serving import maintenance
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.upkeep import retention
-from tasks_app.domain.upkeep.retention import Retention
+from tasks_app.domain.upkeep.retention import Retention, pacing, queries, rounds
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import periodic
 from tasks_app.shared.generated_keys import new_direct_key
@@ -37,14 +38,14 @@ def run_round(retention_of_node):
 @pytest.fixture
 def read(monkeypatch):
     """The keys of the rows that retention has read."""
-    keys, oldest = [], retention._oldest
+    keys, oldest = [], queries._oldest
 
     def watched(*arguments):
         rows, last = oldest(*arguments)
         keys.extend(row[0] for row in rows)
         return rows, last
 
-    monkeypatch.setattr(retention, "_oldest", watched)
+    monkeypatch.setattr(queries, "_oldest", watched)
     return keys
 
 
@@ -60,14 +61,14 @@ def test_round_trips_neither_shrink_batches_nor_lengthen_pauses(tenant, in_days,
         trips.append(1)
         return execute(*arguments)
 
-    monkeypatch.setattr(retention.time, "monotonic", lambda: len(trips) * round_trip_ms / 1000)
+    monkeypatch.setattr(time, "monotonic", lambda: len(trips) * round_trip_ms / 1000)
     (kind,) = [kind for kind in retention.kinds() if kind.name == name]
     with connection.execute_wrapper(distant):
         batches = list(retention.run(kind))
 
     assert sum(batch.rows for batch in batches) == 1200
     assert len(batches) <= 5
-    assert retention.pause_seconds(batches[-1].seconds) <= 5 * round_trip_ms * retention.PAUSE_RATIO / 1000
+    assert retention.pause_seconds(batches[-1].seconds) <= 5 * round_trip_ms * pacing.PAUSE_RATIO / 1000
 
 
 def test_the_loop_does_not_rest_in_the_middle_of_a_round(monkeypatch):
@@ -94,9 +95,9 @@ def test_one_node_works_and_another_takes_over_when_it_stops(tenant, in_days):
 
 def test_a_node_that_takes_over_continues_in_the_middle_of_a_table(tenant, in_days, read, monkeypatch):
     kept = f.submit_many(tenant, 5)
-    monkeypatch.setattr(retention, "FIRST_BATCH_ROWS", 2)
-    monkeypatch.setattr("tasks_app.domain.upkeep.retention_progress.RENEW_SECONDS", 0)
-    monkeypatch.setattr(retention, "kinds", lambda: [TASKS])
+    monkeypatch.setattr(pacing, "FIRST_BATCH_ROWS", 2)
+    monkeypatch.setattr("tasks_app.domain.upkeep.retention.progress.RENEW_SECONDS", 0)
+    monkeypatch.setattr(rounds, "kinds", lambda: [TASKS])
     in_days(31)
     stalled = node()
     assert stalled.step() and stalled.step()
@@ -191,7 +192,7 @@ def test_nodes_wait_while_orbit_prune_runs(tenant, monkeypatch):
     running, steps = node(), []
     run_round(running)
     old_tasks(tenant, 150)
-    monkeypatch.setattr(retention.time, "sleep", lambda seconds: steps.append(run_round(running)))
+    monkeypatch.setattr(time, "sleep", lambda seconds: steps.append(run_round(running)))
 
     output("orbit_prune")
 

@@ -14,7 +14,8 @@ from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.queries.event_feed import read_feed
 from tasks_app.domain.tasks.submission.submission import accept_some
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.upkeep import checks, retention, row_checks, short_history
+from tasks_app.domain.upkeep import checks, retention, row_checks
+from tasks_app.domain.upkeep.retention import generated_keys, overdue, queries
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report
 from tasks_app.shared.generated_keys import new_direct_key, new_outbox_key
@@ -140,7 +141,7 @@ def test_a_recovery_tells_a_deleted_task_from_a_lost_one(tenant, in_days):
     lost = deleted._replace(key=new_outbox_key(), task_id=ids.new_id(f.now()))
     pending = deleted._replace(key=new_outbox_key(), task_id="")
     in_days(20, prune)
-    assert short_history.release(tenant.principal, [deleted.key, lost.key]).keys == [deleted.key]
+    assert generated_keys.release(tenant.principal, [deleted.key, lost.key]).keys == [deleted.key]
     assert list(lost_tasks.missing([deleted, lost, pending])) == [lost, pending]
     assert (has_lost(deleted.task_id), has_lost(lost.task_id)) == (False, True)
 
@@ -155,14 +156,14 @@ def test_only_a_credential_of_its_queue_releases_a_key(tenant, in_days):
 
 def test_kept_rows_are_read_again_only_twice_a_day(tenant, in_days, monkeypatch):
     unfinished, loop, read = f.submit(tenant), retention.Retention(sleep=lambda seconds: None), []
-    oldest = retention._oldest
+    oldest = queries._oldest
 
     def watched(*arguments):
         rows, last = oldest(*arguments)
         read.extend(row[0] for row in rows)
         return rows, last
 
-    monkeypatch.setattr(retention, "_oldest", watched)
+    monkeypatch.setattr(queries, "_oldest", watched)
     for days, reads in ((8, 1), (8.4, 1), (8.6, 2)):
         in_days(days)
         while loop.step():
@@ -175,7 +176,7 @@ def behind() -> list[str]:
 
 
 def test_kept_failures_do_not_hide_overdue_successes(tenant, in_days, monkeypatch):
-    monkeypatch.setattr(retention, "BEHIND_BATCH_ROWS", (2,))
+    monkeypatch.setattr(overdue, "BEHIND_BATCH_ROWS", (2,))
     for day, report in enumerate((Report.FAILED, Report.FAILED, Report.SUCCEEDED, Report.SUCCEEDED), start=1):
         in_days(day)
         finished(tenant, report)

@@ -11,6 +11,7 @@ from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.workflows import descendants
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import checks, retention, row_checks
+from tasks_app.domain.upkeep.retention import pacing
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
 from tasks_app.models import Burst, Wait
 from tasks_app.rules.attempt_items import Answer
@@ -296,7 +297,7 @@ def bursts_kind() -> retention.Kind:
 
 
 def test_retention_removes_the_bursts_whose_task_has_ended_or_is_gone(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(retention, "FIRST_BATCH_ROWS", 2)
+    monkeypatch.setattr(pacing, "FIRST_BATCH_ROWS", 2)
     waiting, *ended = f.submit_together(tenant, *[{"debounce": Debounce(f"k{n}", 60_000)} for n in range(4)])
     for task_id in ended:
         f.cancel(tenant, task_id)

@@ -19,7 +19,7 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
 from tasks_app.domain.tasks.controls import bulk_cancellation
 from tasks_app.domain.tasks.controls.bulk_cancellation import Position
-from tasks_app.domain.tasks.queries.reads import TaskFilter
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339

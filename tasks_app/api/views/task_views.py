@@ -47,8 +47,9 @@ from tasks_app.api.views.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.databases.transactions import database_now_us, reading, transaction_deadline
 from tasks_app.domain.tasks.attempts import history
-from tasks_app.domain.tasks.queries import reads, wait_reasons
-from tasks_app.domain.tasks.queries.reads import TaskFilter, TaskView
+from tasks_app.domain.tasks.queries import reads, task_lists, wait_reasons
+from tasks_app.domain.tasks.queries.reads import TaskView
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.domain.tasks.submission.group_commit import accept_batched
 from tasks_app.domain.tasks.submission.submission import Receipt, Submission
@@ -212,7 +213,7 @@ class Tasks(TaskEndpoint):
             binding.append(["sequence", filters.in_sequence])
 
         def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
-            found, last = reads.page(self.principal, filters, limit=limit, before=before)
+            found, last = task_lists.page(self.principal, filters, limit=limit, before=before)
             return visibility.tasks(self.principal, found), last
 
         return self.respond_with_page(binding, read, lambda task: task_summary(task, self.principal.policy))

@@ -8,7 +8,8 @@ from tasks_app.api.views import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.controls import bulk_cancellation
-from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries import id_search
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.workflows import children, trees
 from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.models import AuditEntry, Task
@@ -89,8 +90,8 @@ def test_each_filter_selects_only_its_tasks(caller: Caller, tenant: Tenant):
 def test_the_cursor_covers_every_match_and_no_later_task(tenant: Tenant, monkeypatch, is_scoped: bool):
     caller = Caller.of(tenant, queue_ids=[tenant.queue_id] if is_scoped else None)
     monkeypatch.setattr(bulk_cancellation, "PAGE_TASKS_MAX", 2)
-    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 3)
-    monkeypatch.setattr(reads, "LIST_SECONDS_MAX", 0)
+    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 3)
+    monkeypatch.setattr(id_search, "LIST_SECONDS_MAX", 0)
     task_ids = f.submit_together(tenant, *[{"priority": int(n % 3 == 0)} for n in range(15)])
     first = cancel(caller, priority=1)
     assert canceled() == {task_ids[0]}
@@ -142,7 +143,7 @@ def test_repeating_an_interrupted_request_reaches_the_remaining_children(caller:
     transactions = [trees.run_idempotent_transaction] * 2  # the third transaction raises IndexError
     with monkeypatch.context() as patched, pytest.raises(IndexError):
         patched.setattr(trees, "run_idempotent_transaction", lambda work: transactions.pop()(work))
-        wanted, options = reads.TaskFilter(states=[TaskState.SCHEDULED]), Cancel(SYSTEM, scope=Scope.CHILDREN)
+        wanted, options = TaskFilter(states=[TaskState.SCHEDULED]), Cancel(SYSTEM, scope=Scope.CHILDREN)
         bulk_cancellation.cancel_page(tenant.principal, wanted, options, bulk_cancellation.Position(), is_over=bool)
     assert len(canceled()) == 1
 

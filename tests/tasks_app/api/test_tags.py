@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries import id_search, task_lists
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.upkeep import tag_rows
 from tasks_app.models import StandingCancel, Task, TaskTag
@@ -31,7 +32,7 @@ def ten(prefix):
 
 @pytest.mark.smoke
 def test_a_tag_finds_exactly_its_tasks_newest_first(tenant, caller, foreign_caller, monkeypatch):
-    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 2)
+    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 2)
     first = caller.submitted(tags=["a", "🚀", "a"], handler="first", sensitive=True)
     later = [f.submit(tenant, tags=("a",), queue_id=tenant.queue()) for _ in range(4)]
     caller.submitted(tags=["A", "á", "ab"])
@@ -128,8 +129,8 @@ def test_a_task_without_tags_never_touches_their_table(tenant, caller, in_days):
 
 def test_a_search_reads_only_the_tasks_of_its_tag(tenant):
     def search():
-        wanted = reads.TaskFilter(tag="a", states=[TaskState.READY])
-        assert len(reads.page(tenant.principal, wanted, limit=20, before=None)[0]) == 3
+        wanted = TaskFilter(tag="a", states=[TaskState.READY])
+        assert len(task_lists.page(tenant.principal, wanted, limit=20, before=None)[0]) == 3
 
     f.submit_many(tenant, 3, tags=("a",))
     alone = work_of(search)
@@ -144,7 +145,7 @@ def work_of_list(tenant, expected, **filters):
     """The first run on PostgreSQL also steps over the index entries of rows that were updated."""
 
     def search():
-        tasks, _ = reads.page(tenant.principal, reads.TaskFilter(tag="a", **filters), limit=20, before=None)
+        tasks, _ = task_lists.page(tenant.principal, TaskFilter(tag="a", **filters), limit=20, before=None)
         assert [task.task_id for task in tasks] == expected
 
     return min(work_of(search) for _ in range(2))

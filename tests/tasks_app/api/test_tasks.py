@@ -11,7 +11,8 @@ from django.test.utils import CaptureQueriesContext
 
 from orbit_project.serving.front import long_polls
 from tasks_app.api.requests import long_polling
-from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries import id_search, task_lists
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import TaskState
 from tests.support.domain.failures import failed
@@ -155,9 +156,9 @@ def test_a_selective_filter_never_scans_everything_at_once(
     first = factories.submit(tenant, priority=9)
     factories.backlog(factories.submit(tenant), 100)  # ids of a backlog lie before all others
     last = factories.submit(tenant, priority=9)
-    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 10)
+    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 10)
     assert ids(caller.get("/v1/tasks?priority=9")) == [last, first]
-    monkeypatch.setattr(reads, "LIST_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(id_search, "LIST_SECONDS_MAX", 0.0)
     seen, pages, cursor = [], 0, ""
     while cursor is not None:
         with CaptureQueriesContext(connection) as asked:
@@ -171,16 +172,16 @@ def test_a_selective_filter_never_scans_everything_at_once(
 
 @pytest.mark.each_engine
 def test_a_long_backlog_is_found_without_reading_the_history(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 10)
-    monkeypatch.setattr(reads, "LIST_SECONDS_MAX", math.inf)
+    monkeypatch.setattr(id_search, "LIST_SCAN_ROWS", 10)
+    monkeypatch.setattr(id_search, "LIST_SECONDS_MAX", math.inf)
     canceled = factories.in_state(tenant, TaskState.CANCELED)
     factories.history(canceled, 100)
     backlog = factories.submit_many(tenant, 25)
-    ready = reads.TaskFilter(states=[TaskState.READY])
+    ready = TaskFilter(states=[TaskState.READY])
 
     def read_in_both_orders() -> None:
-        assert reads.matching_ids(tenant.principal, ready, limit=50, after=None) == (backlog, None)
-        newest_first, cursor = reads.page(tenant.principal, ready, limit=50, before=None)
+        assert task_lists.matching_ids(tenant.principal, ready, limit=50, after=None) == (backlog, None)
+        newest_first, cursor = task_lists.page(tenant.principal, ready, limit=50, before=None)
         assert ([task.task_id for task in newest_first], cursor) == (backlog[::-1], None)
 
     before = work_of(read_in_both_orders)
@@ -193,10 +194,10 @@ def test_a_long_backlog_is_found_without_reading_the_history(tenant: Tenant, mon
 def test_several_states_are_found_without_reading_the_history(tenant: Tenant):
     canceled = factories.in_state(tenant, TaskState.CANCELED)
     ready = factories.submit(tenant)
-    unfinished = reads.TaskFilter(states=[TaskState.READY, TaskState.RUNNING])
+    unfinished = TaskFilter(states=[TaskState.READY, TaskState.RUNNING])
 
     def read() -> None:
-        assert reads.matching_ids(tenant.principal, unfinished, limit=50, after=None) == ([ready], None)
+        assert task_lists.matching_ids(tenant.principal, unfinished, limit=50, after=None) == ([ready], None)
 
     alone = work_of(read)
     factories.history(canceled, 1000)

@@ -8,7 +8,8 @@ import pytest
 from tasks_app.domain.alerts import sending
 from tasks_app.domain.reports import attention
 from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries import event_feed, reads
+from tasks_app.domain.tasks.queries import event_feed, task_lists
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tests.support.domain.query_costs import rows_by_packet
 from tests.support.domain.table_statistics import analyze_tables, discard_rows_and_statistics
 from tests.tasks_app import factories as f
@@ -55,7 +56,7 @@ def test_the_first_tasks_of_a_new_tenant_are_found_without_reading_older_ones(te
     f.backlog(f.submit(tenant), MATCHES)
 
     def oldest():
-        return reads.matching_ids(tenant.principal, reads.TaskFilter(), limit=PAGE, after=None)[0]
+        return task_lists.matching_ids(tenant.principal, TaskFilter(), limit=PAGE, after=None)[0]
 
     assert expensive_statements(oldest) == []
 

@@ -11,7 +11,8 @@ from django.db.models.signals import pre_migrate
 
 from orbit_sdk.contrib.django.migrations import _waits
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries import task_lists
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.models import ActorKind, AuditEntry
 from tasks_app.shared import online_indexes
 from tasks_app.shared.migration_waits import WaitReporter
@@ -93,8 +94,8 @@ def test_lists_and_counts_of_a_queue_do_not_read_other_queues(tenant, is_analyze
     def read():
         statistics.of_queue(tenant.principal, tenant.queue_id)
         for states in ((), (TaskState.SUCCEEDED,), (TaskState.READY, TaskState.SUCCEEDED)):
-            wanted = reads.TaskFilter(queue_id=tenant.queue_id, states=states)
-            assert len(reads.page(tenant.principal, wanted, limit=10, before=None)[0]) == 1
+            wanted = TaskFilter(queue_id=tenant.queue_id, states=states)
+            assert len(task_lists.page(tenant.principal, wanted, limit=10, before=None)[0]) == 1
 
     with without_statistics():
         f.finish(f.running(tenant))

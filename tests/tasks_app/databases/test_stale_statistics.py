@@ -12,7 +12,8 @@ from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks.attempts import attempts, history
 from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.queries import event_feed, reads, wait_reasons
+from tasks_app.domain.tasks.queries import event_feed, task_lists, wait_reasons
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.workflows import descendants, steps
 from tasks_app.domain.tasks.workflows.trees import Scope
 from tasks_app.domain.upkeep import retention
@@ -155,7 +156,7 @@ def run_family(tenant):
     f.wait(parent, children=True)
     wait_reasons.explain(f.id_of(parent))
     descendants.count_unfinished(f.id_of(parent))
-    page, _ = reads.page(tenant.principal, reads.TaskFilter(parent_task_id=f.id_of(parent)), limit=BATCH, before=None)
+    page, _ = task_lists.page(tenant.principal, TaskFilter(parent_task_id=f.id_of(parent)), limit=BATCH, before=None)
     assert len(page) == BATCH
     f.cancel(tenant, parent, scope=Scope.CHILDREN)
     assert f.state(task_ids[0]) is TaskState.CANCELED

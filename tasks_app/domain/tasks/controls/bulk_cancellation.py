@@ -22,9 +22,9 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks.cancels import standing_cancels
 from tasks_app.domain.tasks.cancels.cancel_effects import caused_by_cancel
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
-from tasks_app.domain.tasks.queries import reads
-from tasks_app.domain.tasks.queries.reads import TaskFilter
+from tasks_app.domain.tasks.queries import reads, task_lists
 from tasks_app.domain.tasks.queries.replay_order import in_batches
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.workflows import trees
 from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.domain.tenants import queues
@@ -72,7 +72,9 @@ class Position(NamedTuple):
 
 def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tuple[int, Position | None]:
     """Counts the next cancelable tasks that match. Returns the count and the position to continue from, or None."""
-    task_ids, after = reads.matching_ids(principal, _cancelable(wanted), limit=COUNTED_TASKS_MAX, after=start.after)
+    task_ids, after = task_lists.matching_ids(
+        principal, _cancelable(wanted), limit=COUNTED_TASKS_MAX, after=start.after
+    )
     return len(task_ids), None if after is None else Position(after)
 
 
@@ -129,7 +131,7 @@ def _cancel_next(
 
     Returns the results, and the position to continue from, which is None at the end of the pass.
     """
-    task_ids, after = reads.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
+    task_ids, after = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
     # A resumable cancel ends a task after its descendants, so that the filter finds it again after a crash.
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
     spared: set[str] = set()  # the `on_failure` and `on_settled` tasks that this cancel has caused

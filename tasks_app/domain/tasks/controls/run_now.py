@@ -14,7 +14,8 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering import sequences
-from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries import task_lists
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.records import rows
 from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL, is_placeholder
 from tasks_app.domain.tasks.workflows import waits
@@ -114,7 +115,7 @@ def select_page(
 
     Raises NotFound or PermissionDenied for the queue.
     """
-    wanted = reads.TaskFilter(
+    wanted = TaskFilter(
         queue_id=criteria.queue_id,
         states=[TaskState.SCHEDULED],
         handler=criteria.handler,
@@ -131,7 +132,7 @@ def select_page(
     ]
     if criteria.error_code is not None:
         conditions.append(("t.error_code = %s", [criteria.error_code]))
-    task_ids, position = reads.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=after, also=conditions)
+    task_ids, position = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=after, also=conditions)
     if not task_ids:
         return {}, position
     unchanged = with_ids(Task, task_ids).filter(updated_at__lte=to_datetime(as_of))

@@ -4,8 +4,8 @@ import pytest
 
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.domain.reports.keys import KeyReport
-from tasks_app.domain.tasks.queries import reads
-from tasks_app.domain.tasks.queries.reads import TaskFilter
+from tasks_app.domain.tasks.queries import task_lists
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, work_of
@@ -98,7 +98,7 @@ def test_a_long_key_does_not_slow_the_pages_or_task_lists_of_other_keys(
             found, _ = keys.page(tenant.principal, tenant.queue_id, limit=2, after=after)
             assert [report.key for report in found] == expected
         for queue_id in (None, tenant.queue_id):
-            tasks, _ = reads.page(tenant.principal, TaskFilter(queue_id, fairness_key="a"), limit=5, before=None)
+            tasks, _ = task_lists.page(tenant.principal, TaskFilter(queue_id, fairness_key="a"), limit=5, before=None)
             assert [task.task_id for task in tasks] == [rare]
 
     alone = work_of(read)

@@ -10,7 +10,8 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing
 from tasks_app.domain.tasks.cancels import standing_cancels
 from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries import task_lists
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.records import references
 from tasks_app.domain.tasks.records.inquiry_rows import open_inquiry
 from tasks_app.domain.tasks.submission import submission
@@ -119,7 +120,7 @@ def test_a_joined_reference_finds_the_children_and_only_in_its_namespace(tenant:
     child = f.submit_child(tenant, f.running(tenant, unique_key="k"))
     unique(tenant, key="joined")
     reference = references.reference_of("joined")
-    found, _ = reads.page(tenant.principal, reads.TaskFilter(parent_task_id=reference), limit=5, before=None)
+    found, _ = task_lists.page(tenant.principal, TaskFilter(parent_task_id=reference), limit=5, before=None)
     assert [(task.task_id, task.unique_key) for task in found] == [(child, None)]
     assert references.resolve(f.make_tenant().namespace_id, reference) is None
 

@@ -12,8 +12,8 @@ from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.queries import reads, wait_reasons
-from tasks_app.domain.tasks.queries.reads import TaskFilter
+from tasks_app.domain.tasks.queries import task_lists, wait_reasons
+from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tasks.workflows.children import ParentWaker
@@ -119,7 +119,7 @@ def test_a_replayed_child_is_a_child_of_the_same_parent(tenant: Tenant, parents:
     f.finish(second)
     parents.step()
     assert f.state(parent_id) is TaskState.SCHEDULED
-    found, _ = reads.page(tenant.principal, TaskFilter(parent_task_id=parent_id), limit=10, before=None)
+    found, _ = task_lists.page(tenant.principal, TaskFilter(parent_task_id=parent_id), limit=10, before=None)
     assert [task.task_id for task in found] == [again, second.task.task_id, first.task.task_id]
     f.finish(f.run_one(tenant))
     parents.step()

@@ -13,36 +13,35 @@ during an upgrade or a rollback they can make the counts wrong. Such a queue nee
 """
 
 import threading
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection
 from functools import partial
 from typing import Final, NamedTuple
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 from django.db.models.expressions import RawSQL
 
-from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.limits.count_rows import (
+    Counts,
+    _lock_applications_query,
+    _lock_parts_query,
+    _lock_queues,
+    _Queues,
+    _store_statements,
+    _totals,
+    _with_parts,
+)
+from tasks_app.domain.limits.recounts import _missing_from_counts, _restore_if_deleted, _sum_queues_statement
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, CountPart, Node, NodeState, Queue
-from tasks_app.models.counts import count_sql
 from tasks_app.observability import telemetry
-from tasks_app.states import LEASED, UNFINISHED
 
 LIMITS: Final = ("max_unfinished", "max_running")
 NODE_SILENCE_SECONDS_MAX: Final = 30
 _VERSIONS_WITHOUT_PARTS: Final = [f"1.{minor}.0" for minor in range(8)]
 # Matches a queue if neither it nor its application has one of `LIMITS`.
 _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "application__") for name in LIMITS})
-
-
-class Counts(NamedTuple):
-    """The numbers of unfinished and of running tasks, or a change to them. Reserved tasks count as running."""
-
-    unfinished: int = 0
-    running: int = 0
-
-    def plus(self, unfinished: int, running: int) -> "Counts":
-        return Counts(self.unfinished + unfinished, self.running + running)
 
 
 class Part(NamedTuple):
@@ -176,7 +175,7 @@ def join(queue_ids: Collection[str]) -> None:
     run_idempotent_transaction(run)
 
 
-def _add_own_parts(tx: Tx, queues: "_Queues") -> None:
+def _add_own_parts(tx: Tx, queues: _Queues) -> None:
     """Inserts this process's missing parts in the locked queues. `writer` learns of them after the commit."""
     if not queues:
         return
@@ -263,112 +262,3 @@ def wait_for_writers(tx: Tx, queue_id: str) -> None:
 
 def _to_recount(tx: Tx, queue_ids: Collection[str]) -> list[str]:
     return list(Queue.objects.filter(needs_recount(tx), pk__in=queue_ids).values_list("pk", flat=True))
-
-
-def _missing_from_counts(tx: Tx, queue_id: str) -> Counts:
-    """Counts a queue's tasks, and returns what must be added to its stored counts to make them right."""
-    tasks = f"SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s"
-    differences, params = [], []
-    for column, states in zip(Counts._fields, (UNFINISHED, LEASED), strict=True):
-        stored = count_sql(tx.connection, "q", "queue_id", column)
-        differences.append(f"({tasks} AND state IN ({placeholders(states)})) - {stored}")
-        params += [queue_id, *sorted(state.value for state in states)]
-    (row,) = tx.rows(f"SELECT {', '.join(differences)} FROM orbit_queue q WHERE q.queue_id = %s", [*params, queue_id])
-    return Counts(*row)
-
-
-def _restore_if_deleted(queue_ids: Sequence[str]) -> None:
-    """Undoes the deletion of queues that still have tasks.
-
-    An older release takes a queue for empty, and lets it be deleted, if only the parts count its tasks.
-    """
-    # A deleted queue has a `max_unfinished` that refuses new tasks, so that limit is removed too.
-    Queue.objects.filter(pk__in=queue_ids).exclude(deleted_at=None).update(deleted_at=None, max_unfinished=None)
-
-
-# -- Rows
-
-
-class _Queue(NamedTuple):
-    """A locked row of `orbit_queue`. Its `stored` counts do not include the parts."""
-
-    application_id: str
-    has_parts: bool
-    stored: Counts
-
-
-_Queues = Mapping[str, _Queue]
-
-
-def _lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, _Queue]:
-    if not queue_ids:
-        return {}
-    rows = tx.rows(
-        "SELECT queue_id, application_id, parts_folded_at, unfinished, running"
-        f" FROM orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({placeholders(queue_ids)})"
-        f" ORDER BY queue_id{tx.dialect.for_update(skip_locked=skip_locked)}",
-        sorted(queue_ids),
-    )
-    return {
-        queue_id: _Queue(application_id, has_parts=folded_at is not None, stored=Counts(*counts))
-        for queue_id, application_id, folded_at, *counts in rows
-    }
-
-
-def _with_parts(queues: _Queues) -> dict[str, _Queue]:
-    return {queue_id: queue for queue_id, queue in queues.items() if queue.has_parts}
-
-
-def _lock_parts_query(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
-    return (
-        "SELECT part_ref, queue_id, unfinished, running"
-        f" FROM orbit_count_part{tx.dialect.force_unique_index('count_part_unique')}"
-        f" WHERE queue_id IN ({placeholders(queues)})"
-        f" ORDER BY queue_id, writer{tx.dialect.for_update(skip_locked=skip_locked)}",
-        list(queues),
-    )
-
-
-def _lock_applications_query(tx: Tx, queues: _Queues) -> Query:
-    application_ids = sorted({queue.application_id for queue in queues.values()})
-    return (
-        f"SELECT 1 FROM orbit_application{tx.dialect.force_primary_key()}"
-        f" WHERE application_id IN ({placeholders(application_ids)}) ORDER BY application_id{tx.dialect.for_update()}",
-        application_ids,
-    )
-
-
-def _totals(queues: _Queues, parts: Sequence[tuple[int, str, int, int]]) -> dict[str, Counts]:
-    """Returns each queue's stored counts plus those of its parts, given the rows of `_lock_parts_query`."""
-    totals = {queue_id: queue.stored for queue_id, queue in queues.items()}
-    for _, queue_id, unfinished, running in parts:
-        totals[queue_id] = totals[queue_id].plus(unfinished, running)
-    return totals
-
-
-def _store_statements(tx: Tx, queues: _Queues, totals: Mapping[str, Counts], *, folded_at: int | None) -> list[Query]:
-    """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much."""
-    changes: dict[str, Counts] = {}
-    for queue_id, total in totals.items():
-        application_id, _, stored = queues[queue_id]
-        change = total.unfinished - stored.unfinished, total.running - stored.running
-        changes[application_id] = changes.get(application_id, Counts()).plus(*change)
-    columns = [{**total._asdict(), "parts_folded_at": folded_at} for total in totals.values()]
-    add = (
-        "UPDATE orbit_application SET unfinished = GREATEST(0, unfinished + %s), running = GREATEST(0, running + %s)"
-        " WHERE application_id = %s"
-    )
-    additions = [(add, [*change, application_id]) for application_id, change in changes.items()]
-    return [tx.dialect.update_by_id("orbit_queue", "queue_id", list(totals), columns), *additions]
-
-
-def _sum_queues_statement(application_id: str) -> Query:
-    """Returns the statement that sets an application's counts to the sums of its queues' counts.
-
-    No concurrent change is lost: a transaction that has yet to commit a queue's row waits for the application's row,
-    and then adds its change.
-    """
-    sums = (
-        f"{name} = (SELECT SUM(q.{name}) FROM orbit_queue q WHERE q.application_id = %s)" for name in Counts._fields
-    )
-    return f"UPDATE orbit_application SET {', '.join(sums)} WHERE application_id = %s", [application_id] * 3

@@ -1,0 +1,90 @@
+"""Locks and writes the rows that have counts of tasks."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.transactions import Tx
+
+
+class Counts(NamedTuple):
+    """The numbers of unfinished and of running tasks, or a change to them. Reserved tasks count as running."""
+
+    unfinished: int = 0
+    running: int = 0
+
+    def plus(self, unfinished: int, running: int) -> "Counts":
+        return Counts(self.unfinished + unfinished, self.running + running)
+
+
+class _Queue(NamedTuple):
+    """A locked row of `orbit_queue`. Its `stored` counts do not include the parts."""
+
+    application_id: str
+    has_parts: bool
+    stored: Counts
+
+
+_Queues = Mapping[str, _Queue]
+
+
+def _lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, _Queue]:
+    if not queue_ids:
+        return {}
+    rows = tx.rows(
+        "SELECT queue_id, application_id, parts_folded_at, unfinished, running"
+        f" FROM orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({placeholders(queue_ids)})"
+        f" ORDER BY queue_id{tx.dialect.for_update(skip_locked=skip_locked)}",
+        sorted(queue_ids),
+    )
+    return {
+        queue_id: _Queue(application_id, has_parts=folded_at is not None, stored=Counts(*counts))
+        for queue_id, application_id, folded_at, *counts in rows
+    }
+
+
+def _with_parts(queues: _Queues) -> dict[str, _Queue]:
+    return {queue_id: queue for queue_id, queue in queues.items() if queue.has_parts}
+
+
+def _lock_parts_query(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
+    return (
+        "SELECT part_ref, queue_id, unfinished, running"
+        f" FROM orbit_count_part{tx.dialect.force_unique_index('count_part_unique')}"
+        f" WHERE queue_id IN ({placeholders(queues)})"
+        f" ORDER BY queue_id, writer{tx.dialect.for_update(skip_locked=skip_locked)}",
+        list(queues),
+    )
+
+
+def _lock_applications_query(tx: Tx, queues: _Queues) -> Query:
+    application_ids = sorted({queue.application_id for queue in queues.values()})
+    return (
+        f"SELECT 1 FROM orbit_application{tx.dialect.force_primary_key()}"
+        f" WHERE application_id IN ({placeholders(application_ids)}) ORDER BY application_id{tx.dialect.for_update()}",
+        application_ids,
+    )
+
+
+def _totals(queues: _Queues, parts: Sequence[tuple[int, str, int, int]]) -> dict[str, Counts]:
+    """Returns each queue's stored counts plus those of its parts, given the rows of `_lock_parts_query`."""
+    totals = {queue_id: queue.stored for queue_id, queue in queues.items()}
+    for _, queue_id, unfinished, running in parts:
+        totals[queue_id] = totals[queue_id].plus(unfinished, running)
+    return totals
+
+
+def _store_statements(tx: Tx, queues: _Queues, totals: Mapping[str, Counts], *, folded_at: int | None) -> list[Query]:
+    """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much."""
+    changes: dict[str, Counts] = {}
+    for queue_id, total in totals.items():
+        application_id, _, stored = queues[queue_id]
+        change = total.unfinished - stored.unfinished, total.running - stored.running
+        changes[application_id] = changes.get(application_id, Counts()).plus(*change)
+    columns = [{**total._asdict(), "parts_folded_at": folded_at} for total in totals.values()]
+    add = (
+        "UPDATE orbit_application SET unfinished = GREATEST(0, unfinished + %s), running = GREATEST(0, running + %s)"
+        " WHERE application_id = %s"
+    )
+    additions = [(add, [*change, application_id]) for application_id, change in changes.items()]
+    return [tx.dialect.update_by_id("orbit_queue", "queue_id", list(totals), columns), *additions]

@@ -1,0 +1,43 @@
+"""Corrects counts that an older release has made wrong."""
+
+from collections.abc import Sequence
+
+from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.limits.count_rows import Counts
+from tasks_app.models import Queue
+from tasks_app.models.counts import count_sql
+from tasks_app.states import LEASED, UNFINISHED
+
+
+def _missing_from_counts(tx: Tx, queue_id: str) -> Counts:
+    """Counts a queue's tasks, and returns what must be added to its stored counts to make them right."""
+    tasks = f"SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s"
+    differences, params = [], []
+    for column, states in zip(Counts._fields, (UNFINISHED, LEASED), strict=True):
+        stored = count_sql(tx.connection, "q", "queue_id", column)
+        differences.append(f"({tasks} AND state IN ({placeholders(states)})) - {stored}")
+        params += [queue_id, *sorted(state.value for state in states)]
+    (row,) = tx.rows(f"SELECT {', '.join(differences)} FROM orbit_queue q WHERE q.queue_id = %s", [*params, queue_id])
+    return Counts(*row)
+
+
+def _restore_if_deleted(queue_ids: Sequence[str]) -> None:
+    """Undoes the deletion of queues that still have tasks.
+
+    An older release takes a queue for empty, and lets it be deleted, if only the parts count its tasks.
+    """
+    # A deleted queue has a `max_unfinished` that refuses new tasks, so that limit is removed too.
+    Queue.objects.filter(pk__in=queue_ids).exclude(deleted_at=None).update(deleted_at=None, max_unfinished=None)
+
+
+def _sum_queues_statement(application_id: str) -> Query:
+    """Returns the statement that sets an application's counts to the sums of its queues' counts.
+
+    No concurrent change is lost: a transaction that has yet to commit a queue's row waits for the application's row,
+    and then adds its change.
+    """
+    sums = (
+        f"{name} = (SELECT SUM(q.{name}) FROM orbit_queue q WHERE q.application_id = %s)" for name in Counts._fields
+    )
+    return f"UPDATE orbit_application SET {', '.join(sums)} WHERE application_id = %s", [application_id] * 3

@@ -35,7 +35,7 @@ def register() -> None:
     # These two summaries count things that need an operator's attention.
     observation.register_attention_kind("unknown_operations", unknown_intents)
     observation.register_attention_kind("away_storage_nodes", offline_storage_nodes)
-    retention.register(retention.aged("reports", "orbit_report_receipt", "receipt_id", _retained_days))
+    retention.register(retention.expiring_by_age("reports", "orbit_report_receipt", "receipt_id", _retained_days))
     retention.register(_delivered_notifications())
 
 
@@ -45,8 +45,7 @@ def _delivered_notifications() -> retention.Kind:
     An undelivered notification is kept, and so are the later ones of its operation. Otherwise it would be the last that
     subscribers see, although its status is out of date.
     """
-    # `aged` makes a rule that deletes old rows that match `where`. Its `find` selects the rows to delete.
-    kind = partial(retention.aged, "notifications", "orbit_notification", "notification_id", _retained_days)
+    kind = partial(retention.expiring_by_age, "notifications", "orbit_notification", "notification_id", _retained_days)
     # COUNT skips NULL, and `next_attempt_at` is NULL if there is nothing left to deliver.
     all_delivered = (
         "(SELECT COUNT(earlier.next_attempt_at) FROM orbit_notification earlier"

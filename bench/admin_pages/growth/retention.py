@@ -37,13 +37,13 @@ def cases() -> Iterator[Case]:
 
 def _oldest_expired(kind: retention.Kind, cutoff: int) -> Sequence[str]:
     with reading() as tx:
-        return kind.find(tx, kind.start, cutoff, pacing.ROWS_MAX)[0][:BATCH_ROWS]
+        return kind.find(tx, kind.start_after, cutoff, pacing.ROWS_MAX)[0][:BATCH_ROWS]
 
 
 def _delete_and_roll_back(kind: retention.Kind, keys: Sequence[str], cutoff: int, tx: Tx) -> int:
     """The keys are given, because the first rows of the two databases do not hold equally many expired ones."""
     tx.set_rollback()
-    kind.find(tx, kind.start, cutoff, BATCH_ROWS)
+    kind.find(tx, kind.start_after, cutoff, BATCH_ROWS)
     return kind.delete(tx, keys, cutoff)
 
 

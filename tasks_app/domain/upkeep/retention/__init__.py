@@ -38,13 +38,13 @@ from tasks_app.domain.upkeep.retention.overdue import is_behind
 from tasks_app.domain.upkeep.retention.pacing import pause_seconds
 from tasks_app.domain.upkeep.retention.registry import kinds, register
 from tasks_app.domain.upkeep.retention.rounds import Retention, resume
-from tasks_app.domain.upkeep.retention.simple_kinds import aged
+from tasks_app.domain.upkeep.retention.simple_kinds import expiring_by_age
 from tasks_app.domain.upkeep.retention.submission_audit import submissions_audited_from
 
 __all__ = [
     "Kind",
     "Retention",
-    "aged",
+    "expiring_by_age",
     "cutoff_of",
     "dead_letters_days",
     "is_behind",

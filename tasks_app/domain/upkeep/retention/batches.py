@@ -14,9 +14,9 @@ from tasks_app.domain.upkeep.retention import (
 )
 from tasks_app.domain.upkeep.retention.kind import Found, Kind, cutoff_of
 from tasks_app.domain.upkeep.retention.pacing import (
-    FIRST_STATEMENT_ROWS,
-    _fitting_rows,
-    next_size,
+    CHUNK_ROWS_MIN,
+    _rows_within_target,
+    rows_of_next_chunk,
 )
 from tasks_app.observability import telemetry
 
@@ -46,7 +46,7 @@ def run(kind: Kind, *, cutoff: int | None = None, dry_run: bool = False) -> Iter
     """Yields each batch of a kind once it is committed. The caller pauses between them, and may stop at any time."""
     if cutoff is None:
         cutoff = cutoff_of(kind.days())
-    size, first_rows, after = pacing.FIRST_BATCH_ROWS, FIRST_STATEMENT_ROWS, kind.start
+    size, first_rows, after = pacing.FIRST_READ_ROWS, CHUNK_ROWS_MIN, kind.start_after
     while after is not None:
         clock = WorkClock()  # It leaves out the round trips of the statements that it is `counting`.
         with reading() as tx, clock.counting(tx):
@@ -60,20 +60,20 @@ def run(kind: Kind, *, cutoff: int | None = None, dry_run: bool = False) -> Iter
                 after = expired[deleted.keys_done - 1]  # the next batch finds the rest again
             is_final = is_final and deleted.rows == deleted.keys_done  # Fewer rows mean that some were skipped.
             if not tx.dialect.has_single_writer:
-                first_rows = _fitting_rows(deleted.keys_done, took=deleted.work_seconds, at_least=FIRST_STATEMENT_ROWS)
+                first_rows = _rows_within_target(deleted.keys_done, took=deleted.work_seconds, at_least=CHUNK_ROWS_MIN)
             seconds_for_all = deleted.work_seconds * len(expired) / deleted.keys_done
             telemetry.PRUNED.labels(kind=kind.name).inc(deleted.rows)
             crash_points.point("retention.committed")
         if kind.save_position and after is not None and not dry_run:
             kind.save_position(after)
-        size = pacing.next_batch_size(size, took=seconds_for_all)
+        size = pacing.rows_of_next_read(size, took=seconds_for_all)
         yield Batch(deleted.rows, clock.seconds(), deleted.locked_seconds, after, is_final)
 
 
 def _delete_within_time_limit(
     kind: Kind, keys: Sequence[Any], cutoff: int, size: int, clock: WorkClock, tx: Tx
 ) -> _Deleted:
-    """Deletes `size` rows, and then more for as long as `BATCH_SECONDS_MAX` leaves time for them."""
+    """Deletes `size` rows, and then more for as long as `LATEST_CHUNK_START_SECONDS` leaves time for them."""
     locked_at = time.monotonic()
     began = at = clock.seconds()
     rows = done = 0
@@ -83,8 +83,8 @@ def _delete_within_time_limit(
             rows += kind.delete(tx, chunk, cutoff)
         done += len(chunk)
         ended = max(at, clock.seconds())
-        left = pacing.BATCH_SECONDS_MAX - (ended - began)
-        size = next_size(len(chunk), took=ended - at, left=left)
+        left = pacing.LATEST_CHUNK_START_SECONDS - (ended - began)
+        size = rows_of_next_chunk(len(chunk), took=ended - at, left=left)
         is_worth_round_trips = 2 * size >= len(chunk)  # The next chunk must be at least half as large as this one.
         if done == len(keys) or left <= 0 or not is_worth_round_trips:
             return _Deleted(rows, done, ended - began, time.monotonic() - locked_at)

@@ -25,23 +25,25 @@ from tasks_app.shared.outbox.pruning import Release
 GENERATED_KEYS: Final = "generated keys"  # the name of their kind in retention
 
 
-def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Finds the idempotency records of generated keys whose tasks have been deleted.
 
     Those of outbox entries stay until their relay calls `release`.
     """
-    if (days := short_history.key_days()) is None:
+    if (days := short_history.generated_key_days()) is None:
         return Found([], None)
     # A missing task with an ID above `first` must have succeeded, because other tasks of that age are still kept.
-    first, columns = successes_from(days), "idempotency_key, task_id"
-    rows, last = queries._oldest(tx, "orbit_idempotency_record", "record_id", columns, max(after, first), cutoff, size)
+    first, columns = _oldest_id_within_tasks_period(days), "idempotency_key, task_id"
+    rows, last = queries.oldest_rows(
+        tx, "orbit_idempotency_record", "record_id", columns, max(after, first), cutoff, size
+    )
     generated = {record_id: task_id for record_id, key, task_id in rows if task_id and is_direct_key(key)}
-    deleted = deleted_tasks(generated.values(), above=first)
+    deleted = _deleted_tasks(generated.values(), above=first)
     expired = [record_id for record_id, task_id in generated.items() if task_id in deleted]
     return Found(expired, last, is_final=len(expired) == len(generated))
 
 
-def successes_from(period: int) -> str:
+def _oldest_id_within_tasks_period(period: int) -> str:
     """Returns the ID above which a deleted task must have succeeded. `period` is that of succeeded tasks, in days.
 
     IDs begin with their time of creation, and a task above this ID is too young for `ORBIT_RETAIN_TASKS` to delete it.
@@ -51,7 +53,7 @@ def successes_from(period: int) -> str:
     return ids.id_floor(max(0, database_now_us() - longer * MS_PER_DAY * US_PER_MS)) if period < longer else ""
 
 
-def deleted_tasks(task_ids: Collection[str], *, above: str) -> set[str]:
+def _deleted_tasks(task_ids: Collection[str], *, above: str) -> set[str]:
     """Returns those IDs greater than `above` whose tasks no longer exist."""
     recent = {task_id for task_id in task_ids if task_id > above}
     return recent - set(with_ids(Task, recent).values_list("pk", flat=True))
@@ -63,7 +65,7 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
     The idempotency records of the generated keys among them are deleted now. A key without a record is not returned: a
     restore may have lost its task, and `orbit_recover` then needs the entry.
     """
-    period = short_history.days()
+    period = short_history.succeeded_days()
     if period is None or not keys:
         return Release(period, [])
     named = IdempotencyRecord.objects.filter(
@@ -71,7 +73,7 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
     )
     found = using_index(named, "idempotency_key_unique")
     records = [record for record in found if principal.in_scope(record.queue_id or "")]
-    deleted = deleted_tasks([record.task_id or "" for record in records], above=successes_from(period))
+    deleted = _deleted_tasks([record.task_id or "" for record in records], above=_oldest_id_within_tasks_period(period))
     released = [record for record in records if record.task_id in deleted]
     generated = sorted(record.pk for record in released if is_outbox_key(record.idempotency_key))
 
@@ -80,6 +82,6 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
         where = f"record_id IN ({dialect.placeholders(generated)})"
         return tx.execute(f"DELETE FROM orbit_idempotency_record WHERE {where}", generated)
 
-    if generated and short_history.key_days() is not None:
+    if generated and short_history.generated_key_days() is not None:
         telemetry.PRUNED.labels(kind=GENERATED_KEYS).inc(run_idempotent_transaction(delete_keys))
     return Release(period, [record.idempotency_key for record in released])

@@ -35,7 +35,7 @@ class Kind:
     days: Callable[[], int]
     find: Callable[[Tx, Any, int, int], Expired | Found]
     delete: Callable[[Tx, Sequence[Any], int], int]
-    start: Any = ""  # below every key
+    start_after: Any = ""  # below every key
     save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
     resumes: bool = False  # Its keys are time-ordered ids, so a round can continue where the last one ended.
     scans_table: bool = False  # `find` reads the whole table, so it runs only twice a day.

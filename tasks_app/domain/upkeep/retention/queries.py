@@ -15,7 +15,9 @@ from tasks_app.models import Task
 from tasks_app.states import UNFINISHED
 
 
-def _oldest(tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int, size: int) -> tuple[list[Row], Any]:
+def oldest_rows(
+    tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int, size: int
+) -> tuple[list[Row], Any]:
     """The next rows that were made before the cutoff, and the last key if there may be more."""
     rows = tx.rows(
         f"SELECT {key}, {columns} FROM {table} WHERE {key} > %s AND {key} < %s ORDER BY {key} LIMIT {size}",
@@ -24,7 +26,7 @@ def _oldest(tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int,
     return rows, rows[-1][0] if len(rows) == size else None
 
 
-def _of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[Any]:
+def of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[Any]:
     """The keys of those (key, task id) pairs that name no unfinished task, and none that ended after `as_of`.
 
     Callers compute `as_of` as the cutoff plus the period, which normally gives the present. For `is_behind` it gives a
@@ -36,9 +38,9 @@ def _of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[An
     return [key for key, task_id in rows if task_id not in unfinished]
 
 
-def _delete(tx: Tx, table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> int:
-    return tx.execute(*_deletion(table, key, keys, where))
+def delete_rows(tx: Tx, table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> int:
+    return tx.execute(*delete_statement(table, key, keys, where))
 
 
-def _deletion(table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> Query:
+def delete_statement(table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> Query:
     return f"DELETE FROM {table} WHERE {key} IN ({dialect.placeholders(keys)}) AND {where}", sorted(keys)

@@ -58,15 +58,15 @@ def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator
     if kind.scans_table:
         if name not in progress.starts:  # The entry only marks the scan as done. The next revisit removes it.
             yield from run(kind, dry_run=dry_run)
-            progress.starts[name] = kind.start
+            progress.starts[name] = kind.start_after
         return
     if not kind.resumes:
         yield from run(kind, dry_run=dry_run)
         return
-    cutoff, final_until = cutoff_of(kind.days()), progress.final.get(name, kind.start)
-    start = max(final_until, progress.starts.get(name, kind.start))
+    cutoff, final_until = cutoff_of(kind.days()), progress.final.get(name, kind.start_after)
+    start = max(final_until, progress.starts.get(name, kind.start_after))
     is_final = start == final_until  # whether no row before the current position can ever expire
-    for batch in run(replace(kind, start=start), cutoff=cutoff, dry_run=dry_run):
+    for batch in run(replace(kind, start_after=start), cutoff=cutoff, dry_run=dry_run):
         is_final = is_final and batch.is_final
         if is_final:
             progress.final[name] = batch.after or ids.id_floor(max(0, cutoff))

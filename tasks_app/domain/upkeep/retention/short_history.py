@@ -19,25 +19,25 @@ SUBMISSION_ACTORS: Final = (ActorKind.CREDENTIAL, ActorKind.SYSTEM)
 SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.superseded")
 
 
-def days() -> int | None:
+def succeeded_days() -> int | None:
     """The period, or None if succeeded tasks are kept like all others."""
     config = settings.ORBIT
     if config.retain_succeeded_days is not None:
         return int(config.retain_succeeded_days)
     # The shorter default applies only if the operator chose no period for tasks. It also does not apply to a database
     # from before this setting, which `needs_setting` marks.
-    if _is_set("retain_tasks_days") or ShortHistory.objects.filter(needs_setting=True).exists():
+    if is_configured("retain_tasks_days") or ShortHistory.objects.filter(needs_setting=True).exists():
         return None
     # Logs can be read only through their task, so a task is kept at least as long as its logs.
     return int(min(max(SUCCEEDED_DAYS, config.retain_task_logs_days), config.retain_tasks_days))
 
 
-def key_days() -> int | None:
+def generated_key_days() -> int | None:
     """The period of generated keys, or None if they are kept like all others."""
-    return None if _is_set("retain_receipts_days") else days()
+    return None if is_configured("retain_receipts_days") else succeeded_days()
 
 
-def _is_set(*attributes: str) -> bool:
+def is_configured(*attributes: str) -> bool:
     return any(attribute in settings.ORBIT.given for attribute in attributes)
 
 

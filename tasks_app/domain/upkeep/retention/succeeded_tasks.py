@@ -12,53 +12,55 @@ from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tasks.queries.replay_order import in_batches
 from tasks_app.domain.upkeep.retention import queries, short_history
 from tasks_app.domain.upkeep.retention.kind import US_PER_DAY, Found
-from tasks_app.domain.upkeep.retention.old_tasks import _delete_locked_tasks
+from tasks_app.domain.upkeep.retention.old_tasks import delete_locked_tasks
 from tasks_app.domain.upkeep.retention.pacing import ROWS_MAX
-from tasks_app.domain.upkeep.retention.queries import _deletion
+from tasks_app.domain.upkeep.retention.queries import delete_statement
 from tasks_app.models import AuditEntry, Event, Operation, Task, Webhook
 from tasks_app.states import TaskState
 
 
-def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the succeeded tasks that `short_history` covers, except those old enough for `_find_tasks`."""
-    if (days := short_history.days()) is None:
+def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Finds the succeeded tasks that `short_history` covers, except those old enough for `find_tasks`."""
+    if (days := short_history.succeeded_days()) is None:
         return Found([], None)
     tasks_cutoff = cutoff - (settings.ORBIT.retain_tasks_days - days) * US_PER_DAY
-    rows, last = queries._oldest(tx, "orbit_task", "task_id", "state, finished_at, parent_task_id", after, cutoff, size)
+    rows, last = queries.oldest_rows(
+        tx, "orbit_task", "task_id", "state, finished_at, parent_task_id", after, cutoff, size
+    )
     parents = {
         task_id: parent_id
         for task_id, state, finished_at, parent_id in rows
         if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
     }
-    for task_id in exempt(parents):  # These were UNKNOWN or an operator acted, so they stay longer.
+    for task_id in _needed_attention(parents):  # These were UNKNOWN or an operator acted, so they stay longer.
         del parents[task_id]
     needed = still_needed(tx, parents, cutoff)  # by a parent, a child or a webhook
     have_ended = all(finished_at is not None and finished_at < cutoff for _, _, finished_at, _ in rows)
     return Found(sorted(parents.keys() - needed), last, is_final=have_ended and not needed)
 
 
-def _find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Like `_find_succeeded`, for `is_behind`.
+def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Like `find_succeeded`, for `is_behind`.
 
     Starts after the newest deleted one. Before it lie weeks of failures, and tasks that had a reason to stay.
     """
-    return _find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
+    return find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
 
-def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
+def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     tags_by_task = dict(with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", "tags"))
     locked = list(tags_by_task)
     if not locked:
         return 0
-    event_ids, audit_ids = history_ids(tx, locked)
-    history = [_deletion("orbit_event", "event_id", keys) for keys in in_batches(event_ids, ROWS_MAX)]
-    history += [_deletion("orbit_audit_entry", "audit_id", keys) for keys in in_batches(audit_ids, ROWS_MAX)]
-    deleted = _delete_locked_tasks(tx, tags_by_task, history)
+    event_ids, audit_ids = _history_ids(tx, locked)
+    history = [delete_statement("orbit_event", "event_id", keys) for keys in in_batches(event_ids, ROWS_MAX)]
+    history += [delete_statement("orbit_audit_entry", "audit_id", keys) for keys in in_batches(audit_ids, ROWS_MAX)]
+    deleted = delete_locked_tasks(tx, tags_by_task, history)
     short_history.note_deleted(max(locked))  # This comes last, because relays wait for the row that it locks.
     return deleted
 
 
-def exempt(task_ids: Collection[str]) -> set[str]:
+def _needed_attention(task_ids: Collection[str]) -> set[str]:
     """Those of the succeeded tasks that get the other periods, because they were UNKNOWN or an operator acted."""
     if not task_ids:
         return set()
@@ -114,7 +116,7 @@ def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
     )
 
 
-def history_ids(tx: Tx, task_ids: Sequence[str]) -> tuple[list[str], list[str]]:
+def _history_ids(tx: Tx, task_ids: Sequence[str]) -> tuple[list[str], list[str]]:
     """The ids of the events and of the audit entries that are deleted with these tasks."""
     of_tasks, force_index = f"IN ({dialect.placeholders(task_ids)})", tx.dialect.force_index
     events, entries = tx.queries(
@@ -128,8 +130,8 @@ def history_ids(tx: Tx, task_ids: Sequence[str]) -> tuple[list[str], list[str]]:
     event_ids = [event_id for (event_id,) in events]
     audit_ids = [audit_id for audit_id, action in entries if action in short_history.SUBMISSION_ACTIONS]
     # A period that the operator has set for events or audit entries takes precedence, so those rows stay.
-    keeps_audit = short_history._is_set("retain_audit_days", "retain_submission_audit_days")
-    if short_history._is_set("retain_events_days"):
+    keeps_audit = short_history.is_configured("retain_audit_days", "retain_submission_audit_days")
+    if short_history.is_configured("retain_events_days"):
         event_ids = []
     if keeps_audit:
         audit_ids = []

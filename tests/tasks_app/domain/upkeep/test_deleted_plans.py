@@ -14,7 +14,7 @@ from tests.tasks_app import factories as f
 
 
 def test_a_deleted_plan_goes_with_its_versions_unless_a_task_is_unfinished(tenant, in_days, monkeypatch):
-    monkeypatch.setattr(pacing, "FIRST_BATCH_ROWS", 1)
+    monkeypatch.setattr(pacing, "FIRST_READ_ROWS", 1)
     live, busy, done, unused = (make(tenant, name) for name in ("live", "busy", "done", "unused"))
     firing.trigger(tenant.principal, done.pk, key="done")
     f.finish(f.run_one(tenant))

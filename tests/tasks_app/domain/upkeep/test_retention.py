@@ -23,7 +23,7 @@ from tasks_app.domain.tasks.queries.event_feed import read_feed
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.domain.upkeep.retention import Retention, pacing
-from tasks_app.domain.upkeep.retention.pacing import next_batch_size
+from tasks_app.domain.upkeep.retention.pacing import rows_of_next_read
 from tasks_app.models import ActorKind, AuditEntry, Operation
 from tasks_app.rules.endings import Report
 from tests.support.domain.plans import definition
@@ -144,7 +144,7 @@ def test_interrupted_runs_miss_no_submission_and_reread_no_kept_entry(database: 
     (kind,) = [kind for kind in retention.kinds() if kind.name == "submission audit"]
     write_entries(*[(ActorKind.SYSTEM, "task.submit"), (ActorKind.USER, "task.cancel")] * 12)
     in_days(2, lambda: write_entries((ActorKind.SYSTEM, "task.submit")))
-    monkeypatch.setattr(pacing, "BATCH_SECONDS_MAX", 0)  # A batch ends after its first statement.
+    monkeypatch.setattr(pacing, "LATEST_CHUNK_START_SECONDS", 0)  # A batch ends after its first statement.
     in_days(31)
     assert [next(retention.run(kind)).rows for _ in range(3)] == [5, 5, 2]
     assert next(retention.run(kind)).is_last, "no entry was left to read"
@@ -279,7 +279,7 @@ def test_the_old_rows_of_a_task_that_has_just_ended_are_not_overdue(tenant: Tena
 def test_tasks_that_are_due_in_years_are_kept_and_do_not_hide_that_retention_is_behind(tenant: Tenant, in_days) -> None:
     distant = {"delay_ms": 3650 * DAY // 1000}
     first = submit(tenant, key="distant", **distant)
-    factories.submit_many(tenant, pacing.ROWS_MIN, **distant)
+    factories.submit_many(tenant, pacing.READ_ROWS_MIN, **distant)
     finished(tenant)
     in_days(3649)
     assert retention.is_behind(TASKS)
@@ -327,8 +327,8 @@ def old_tasks(tenant: Tenant, number: int, *, attempts: int = 1) -> list[str]:
 
 
 def batch_size(monkeypatch: pytest.MonkeyPatch, rows: int) -> None:
-    monkeypatch.setattr(pacing, "FIRST_BATCH_ROWS", rows)
-    monkeypatch.setattr(pacing, "next_batch_size", lambda before, took: rows)
+    monkeypatch.setattr(pacing, "FIRST_READ_ROWS", rows)
+    monkeypatch.setattr(pacing, "rows_of_next_read", lambda before, took: rows)
 
 
 @pytest.fixture
@@ -382,7 +382,7 @@ def test_what_may_not_go_is_walked_over(tenant: Tenant, in_days, monkeypatch) ->
 
 def test_stopped_at_any_batch_it_continues_at_the_next_run(tenant: Tenant, monkeypatch) -> None:
     batch_size(monkeypatch, 20)
-    monkeypatch.setattr(pacing, "BATCH_SECONDS_MAX", 3600.0)
+    monkeypatch.setattr(pacing, "LATEST_CHUNK_START_SECONDS", 3600.0)
     old_tasks(tenant, 100)
     assert sum(batch.rows for batch in itertools.islice(retention.run(TASKS), 2)) == 40
     assert sum(batch.rows for batch in retention.run(TASKS)) == 60
@@ -423,11 +423,11 @@ def test_dry_run_counts_and_deletes_nothing(tenant: Tenant, in_days) -> None:
 
 
 def test_a_slow_batch_makes_the_next_one_smaller_and_a_quick_one_larger() -> None:
-    assert next_batch_size(100, took=0.08) == 50
-    assert next_batch_size(100, took=0.001) == 200
-    assert next_batch_size(100, took=0.04) == 100
-    assert next_batch_size(400, took=0.001) == pacing.ROWS_MAX == 500
-    assert next_batch_size(30, took=1) == pacing.ROWS_MIN
+    assert rows_of_next_read(100, took=0.08) == 50
+    assert rows_of_next_read(100, took=0.001) == 200
+    assert rows_of_next_read(100, took=0.04) == 100
+    assert rows_of_next_read(400, took=0.001) == pacing.ROWS_MAX == 500
+    assert rows_of_next_read(30, took=1) == pacing.READ_ROWS_MIN
 
 
 class Slow:
@@ -468,11 +468,11 @@ def test_a_batch_that_was_cut_resumes_after_its_last_row(tenant: Tenant, monkeyp
 
 
 def test_a_statement_is_as_large_as_fits_into_half_of_the_time_that_is_left() -> None:
-    assert pacing.next_size(20, took=0.002, left=0.020) == 40  # twice as many, though 100 would fit
-    assert pacing.next_size(100, took=0.010, left=0.010) == 50
-    assert pacing.next_size(400, took=0.001, left=0.020) == pacing.ROWS_MAX
-    assert pacing.next_size(20, took=0.024, left=0.001) == pacing.FIRST_STATEMENT_ROWS == 5
-    assert pacing.next_size(20, took=0.0, left=0.020) == 40
+    assert pacing.rows_of_next_chunk(20, took=0.002, left=0.020) == 40  # twice as many, though 100 would fit
+    assert pacing.rows_of_next_chunk(100, took=0.010, left=0.010) == 50
+    assert pacing.rows_of_next_chunk(400, took=0.001, left=0.020) == pacing.ROWS_MAX
+    assert pacing.rows_of_next_chunk(20, took=0.024, left=0.001) == pacing.CHUNK_ROWS_MIN == 5
+    assert pacing.rows_of_next_chunk(20, took=0.0, left=0.020) == 40
 
 
 @pytest.mark.parametrize(("worked", "rests"), [(0.0, 0.01), (0.05, 0.2), (10.0, 2.0)])

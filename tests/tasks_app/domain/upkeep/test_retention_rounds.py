@@ -38,14 +38,14 @@ def run_round(retention_of_node):
 @pytest.fixture
 def read(monkeypatch):
     """The keys of the rows that retention has read."""
-    keys, oldest = [], queries._oldest
+    keys, oldest = [], queries.oldest_rows
 
     def watched(*arguments):
         rows, last = oldest(*arguments)
         keys.extend(row[0] for row in rows)
         return rows, last
 
-    monkeypatch.setattr(queries, "_oldest", watched)
+    monkeypatch.setattr(queries, "oldest_rows", watched)
     return keys
 
 
@@ -95,7 +95,7 @@ def test_one_node_works_and_another_takes_over_when_it_stops(tenant, in_days):
 
 def test_a_node_that_takes_over_continues_in_the_middle_of_a_table(tenant, in_days, read, monkeypatch):
     kept = f.submit_many(tenant, 5)
-    monkeypatch.setattr(pacing, "FIRST_BATCH_ROWS", 2)
+    monkeypatch.setattr(pacing, "FIRST_READ_ROWS", 2)
     monkeypatch.setattr("tasks_app.domain.upkeep.retention.progress.RENEW_SECONDS", 0)
     monkeypatch.setattr(rounds, "kinds", lambda: [TASKS])
     in_days(31)

@@ -156,14 +156,14 @@ def test_only_a_credential_of_its_queue_releases_a_key(tenant, in_days):
 
 def test_kept_rows_are_read_again_only_twice_a_day(tenant, in_days, monkeypatch):
     unfinished, loop, read = f.submit(tenant), retention.Retention(sleep=lambda seconds: None), []
-    oldest = queries._oldest
+    oldest = queries.oldest_rows
 
     def watched(*arguments):
         rows, last = oldest(*arguments)
         read.extend(row[0] for row in rows)
         return rows, last
 
-    monkeypatch.setattr(queries, "_oldest", watched)
+    monkeypatch.setattr(queries, "oldest_rows", watched)
     for days, reads in ((8, 1), (8.4, 1), (8.6, 2)):
         in_days(days)
         while loop.step():
@@ -176,7 +176,7 @@ def behind() -> list[str]:
 
 
 def test_kept_failures_do_not_hide_overdue_successes(tenant, in_days, monkeypatch):
-    monkeypatch.setattr(overdue, "BEHIND_BATCH_ROWS", (2,))
+    monkeypatch.setattr(overdue, "READ_SIZES", (2,))
     for day, report in enumerate((Report.FAILED, Report.FAILED, Report.SUCCEEDED, Report.SUCCEEDED), start=1):
         in_days(day)
         finished(tenant, report)

@@ -297,7 +297,7 @@ def bursts_kind() -> retention.Kind:
 
 
 def test_retention_removes_the_bursts_whose_task_has_ended_or_is_gone(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(pacing, "FIRST_BATCH_ROWS", 2)
+    monkeypatch.setattr(pacing, "FIRST_READ_ROWS", 2)
     waiting, *ended = f.submit_together(tenant, *[{"debounce": Debounce(f"k{n}", 60_000)} for n in range(4)])
     for task_id in ended:
         f.cancel(tenant, task_id)

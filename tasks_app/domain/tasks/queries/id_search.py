@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.queries.task_filters import (
+    Conditions,
     TaskFilter,
-    _Plan,
-    _where,
+    all_of,
 )
 from tasks_app.domain.tasks.records import tags
 from tasks_app.limits import LIST_SCAN_ROWS, LIST_SECONDS_MAX
@@ -19,7 +19,7 @@ from tasks_app.states import TaskState
 _ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an id is random
 
 
-class _Order(NamedTuple):
+class Order(NamedTuple):
     """The SQL that scans task IDs in one direction."""
 
     keyword: str  # for ORDER BY
@@ -28,24 +28,24 @@ class _Order(NamedTuple):
     last_digit: str  # the hex digit that comes last
 
 
-_NEWEST_FIRST: Final = _Order("DESC", "<", ">=", "0")
-_OLDEST_FIRST: Final = _Order("ASC", ">", "<=", "f")
+NEWEST_FIRST: Final = Order("DESC", "<", ">=", "0")
+OLDEST_FIRST: Final = Order("ASC", ">", "<=", "f")
 
 
-def _through_tag(tx: Tx, plan: _Plan, namespace_id: str, wanted: TaskFilter) -> _Plan:
+def through_tag(tx: Tx, plan: Conditions, namespace_id: str, wanted: TaskFilter) -> Conditions:
     """Returns a plan that scans the tag's rows `g` and looks up each task, or `plan` itself if no tag is wanted."""
     if wanted.tag is None:
         return plan
     states = [TaskState.FAILED] if wanted.dead else wanted.states
-    return _Plan(
+    return Conditions(
         scan=[(f"g.task_id {comparison} %s", [bound]) for comparison, bound in plan.id_range],
-        rest=[tags.index_of(tx).task_matches(_where(plan.scan + plan.rest))],
+        rest=[tags.index_of(tx).task_matches(all_of(plan.scan + plan.rest))],
         tag_seeks=tags.seeks(namespace_id, wanted.tag, states, plan.handler_refs),
     )
 
 
-def _search(
-    tx: Tx, plan: _Plan, order: _Order, *, start: str | None, count: int, is_scoped: bool
+def find_ids(
+    tx: Tx, plan: Conditions, order: Order, *, start: str | None, count: int, is_scoped: bool
 ) -> tuple[list[str], str | None]:
     """Returns up to `count` ids that come after `start`, and the id at which the search stopped if it timed out.
 
@@ -83,7 +83,7 @@ def _search(
 
 
 def _chunk_end(
-    tx: Tx, source: str | Sequence[Query], scan: list[Query], order: _Order, size: int, *, is_scoped: bool
+    tx: Tx, source: str | Sequence[Query], scan: list[Query], order: Order, size: int, *, is_scoped: bool
 ) -> str | None:
     """Returns the ID at which the scan's next `size` rows end, or None if fewer are left."""
     last_ids = _ids(tx, source, scan, order, 1, offset=size - 1)
@@ -97,22 +97,22 @@ def _chunk_end(
     return last_id[:_ID_TIME_DIGITS].ljust(len(last_id), order.last_digit)
 
 
-def _has_at_most(tx: Tx, plan: _Plan, rows_max: int) -> bool:
+def _has_at_most(tx: Tx, plan: Conditions, rows_max: int) -> bool:
     """Returns whether the plan's `index` matches at most so many rows."""
-    where, params = _where(plan.indexed)
+    where, params = all_of(plan.indexed)
     rows = f"SELECT 1 FROM orbit_task t{tx.dialect.force_index(plan.index)} WHERE {where} LIMIT {rows_max + 1}"
     return bool(tx.rows(f"SELECT COUNT(*) FROM ({rows}) few", params)[0][0] <= rows_max)
 
 
 def _ids(
-    tx: Tx, source: str | Sequence[Query], conditions: list[Query], order: _Order, count: int, *, offset: int = 0
+    tx: Tx, source: str | Sequence[Query], conditions: list[Query], order: Order, count: int, *, offset: int = 0
 ) -> list[str]:
     """Returns ids in order, from an index of the tasks or from a tag's seeks.
 
     Without the index hint, the optimizers scan a whole namespace for a short range.
     """
     if isinstance(source, str):
-        where, params = _where(conditions)
+        where, params = all_of(conditions)
         sql = f"SELECT t.task_id FROM orbit_task t{tx.dialect.force_index(source)} WHERE {where}"
         rows = tx.rows(f"{sql} ORDER BY t.task_id {order.keyword} LIMIT {count} OFFSET {offset}", params)
     else:

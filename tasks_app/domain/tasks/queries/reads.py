@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.tasks.queries.task_filters import _in_condition
+from tasks_app.domain.tasks.queries.task_filters import in_condition
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
 from tasks_app.rules.restores import token_after_ending
@@ -89,7 +89,7 @@ _JOINS: Final = (
 )
 
 
-def _view(row: Sequence[Any]) -> TaskView:
+def _view_of_row(row: Sequence[Any]) -> TaskView:
     """Returns the task in a row of `_COLUMNS`."""
     values = list(row)
     values[_TAGS_COLUMN] = decode_tags(row[_TAGS_COLUMN])
@@ -112,19 +112,19 @@ def find(principal: Principal, task_id: str) -> TaskView | None:
     sql = f"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
     with reading() as tx:
         row = tx.row(sql, [task_id, principal.namespace_id])
-    return None if row is None else _view(row)
+    return None if row is None else _view_of_row(row)
 
 
 def summaries(task_ids: Sequence[str], *, with_results: bool = False) -> list[TaskView]:
     """Returns the tasks that still exist, in the given order. The caller must have checked the namespace and scope."""
     if not task_ids:
         return []
-    where, params = _in_condition("t.task_id", task_ids)
+    where, params = in_condition("t.task_id", task_ids)
     columns = _COLUMNS.format(payload="NULL", result="t.result" if with_results else "NULL")
     with reading() as tx:
         tasks = f"orbit_task t{tx.dialect.force_primary_key()}{_JOINS}"
         rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE {where}", params)
-    views = {view.task_id: view for view in map(_view, rows)}
+    views = {view.task_id: view for view in map(_view_of_row, rows)}
     return [views[task_id] for task_id in task_ids if task_id in views]
 
 

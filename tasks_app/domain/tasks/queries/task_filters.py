@@ -34,10 +34,10 @@ class TaskFilter:
 
 
 @dataclass(slots=True)
-class _Plan:
+class Conditions:
     """The conditions of a filter, grouped by the index that serves them.
 
-    `_search` has two ways to find the matches. It can scan `scan_index`, which has the order of the page, and check
+    `find_ids` has two ways to find the matches. It can scan `scan_index`, which has the order of the page, and check
     `rest` on each task. If `index` matches only few tasks, it reads all of those instead, and sorts them.
     """
 
@@ -51,20 +51,20 @@ class _Plan:
     tag_seeks: Sequence[Query] = ()  # If set, their rows `g` are scanned instead of `scan_index`.
 
 
-def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
+def conditions_of(principal: Principal, wanted: TaskFilter) -> Conditions | None:
     """Returns the query plan for a filter, or None if nothing can match.
 
     Only one `index` can be used. A resource key replaces the choice of a fairness key, which replaces that of the queue
     and state. The replaced conditions stay in `rest`.
     """
     namespace_id = principal.namespace_id
-    plan = _Plan(scan=[("t.namespace_id = %s", [namespace_id])])
+    plan = Conditions(scan=[("t.namespace_id = %s", [namespace_id])])
     if wanted.queue_id is not None:
         plan.indexed.append(("t.queue_id = %s", [wanted.queue_id]))
     elif principal.queue_scope is not None:
         if not principal.queue_scope:
             return None
-        plan.indexed.append(_in_condition("t.queue_id", sorted(principal.queue_scope)))
+        plan.indexed.append(in_condition("t.queue_id", sorted(principal.queue_scope)))
     only_unknown = set(wanted.states) == {TaskState.UNKNOWN}
     # The column `attention` is DEAD or UNKNOWN for those tasks, and has a small index of its own.
     if wanted.dead or only_unknown:
@@ -78,7 +78,7 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
     elif wanted.states:
         if not plan.indexed:
             plan.indexed.append(_in_any_queue(namespace_id, wanted.states))
-        plan.indexed.append(_in_condition("t.state", [state.value for state in wanted.states]))
+        plan.indexed.append(in_condition("t.state", [state.value for state in wanted.states]))
     plan.rest += plan.indexed
     if wanted.priority is not None:
         plan.rest.append(("t.priority = %s", [wanted.priority]))
@@ -87,17 +87,17 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         if not handlers:
             return None
         plan.handler_refs = [handler.pk for handler in handlers]
-        plan.rest.append(_in_condition("t.handler_ref", plan.handler_refs))
+        plan.rest.append(in_condition("t.handler_ref", plan.handler_refs))
     if wanted.fairness_key is not None:
         # The index is sorted by queue, then state, then key. So the query lists the queues and the states, which lets
         # the database seek the key in each combination.
         states = [state.value for state in wanted.states or TaskState]
-        queue_ids = _queues_with_key(principal, wanted, states)
+        queue_ids = _queues_with_fairness_key(principal, wanted, states)
         if not queue_ids:
             return None
         of_key = ("t.fairness_key = %s", [wanted.fairness_key])
         plan.index = "task_of_fairness_key"
-        plan.indexed = [_in_condition("t.queue_id", queue_ids), _in_condition("t.state", states), of_key]
+        plan.indexed = [in_condition("t.queue_id", queue_ids), in_condition("t.state", states), of_key]
         plan.rest += plan.indexed
     if wanted.resource_key is not None:
         key = ResourceKey.objects.filter(namespace_id=namespace_id, resource_key=wanted.resource_key).first()
@@ -125,11 +125,11 @@ def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
         needs_list = len(states) > 1 and not tx.dialect.has_correlated_ranges
         rows = tx.rows(queues_sql, [namespace_id]) if needs_list else []
     if rows:
-        return _in_condition("t.queue_id", [queue_id for (queue_id,) in rows])
+        return in_condition("t.queue_id", [queue_id for (queue_id,) in rows])
     return f"t.queue_id IN ({queues_sql})", [namespace_id]
 
 
-def _queues_with_key(principal: Principal, wanted: TaskFilter, states: Sequence[str]) -> list[str]:
+def _queues_with_fairness_key(principal: Principal, wanted: TaskFilter, states: Sequence[str]) -> list[str]:
     """Returns the queues in which the filter's fairness key may have tasks in one of the states."""
     if wanted.queue_id is not None:
         return [wanted.queue_id]
@@ -145,10 +145,10 @@ def _queues_with_key(principal: Principal, wanted: TaskFilter, states: Sequence[
     return [queue_id for (queue_id,) in rows if principal.in_scope(queue_id)]
 
 
-def _in_condition(column: str, values: Sequence[Any]) -> Query:
+def in_condition(column: str, values: Sequence[Any]) -> Query:
     return f"{column} IN ({dialect.placeholders(values)})", values
 
 
-def _where(conditions: Sequence[Query]) -> Query:
+def all_of(conditions: Sequence[Query]) -> Query:
     """Joins the conditions with AND, and their parameters in the same order."""
     return " AND ".join(sql for sql, _ in conditions), [value for _, values in conditions for value in values]

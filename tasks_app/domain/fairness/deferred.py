@@ -78,7 +78,7 @@ def applies_to(queue_id: str) -> bool:
 
     Other processes have no incarnation, and do not run the job that writes the batches.
     """
-    return bool(count_parts.writer.incarnation) and queue_id in count_parts.writer.parts
+    return bool(count_parts.this_process.incarnation) and queue_id in count_parts.this_process.parts
 
 
 def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> bool:

@@ -24,15 +24,15 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.limits.count_rows import (
     Counts,
-    _lock_applications_query,
-    _lock_parts_query,
-    _lock_queues,
-    _Queues,
-    _store_statements,
-    _totals,
-    _with_parts,
+    LockedQueues,
+    lock_applications_query,
+    lock_parts_query,
+    lock_queues,
+    store_statements,
+    totals_by_queue,
+    with_parts,
 )
-from tasks_app.domain.limits.recounts import _missing_from_counts, _restore_if_deleted, _sum_queues_statement
+from tasks_app.domain.limits.recounts import correction_of, sum_queues_statement, undelete_queues
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, CountPart, Node, NodeState, Queue
 from tasks_app.observability import telemetry
@@ -52,7 +52,7 @@ class Part(NamedTuple):
     writer: str
 
 
-class Writer:
+class ProcessParts:
     """What this process knows about its parts.
 
     If that is out of date, an update of the counts matches no row. The transaction then restarts, after `join` has
@@ -86,7 +86,7 @@ class Writer:
         return written
 
 
-writer = Writer()
+this_process = ProcessParts()
 
 
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
@@ -108,13 +108,13 @@ def add_statement(part: Part, unfinished: int, running: int) -> Query:
 # -- Which queues have parts
 
 
-def deserving_parts(tx: Tx) -> QuerySet[Queue]:
+def eligible_queues(tx: Tx) -> QuerySet[Queue]:
     """Returns the queues that should have parts.
 
     These are the queues without limits, provided that another server is running and that every server supports parts.
     """
-    servers = _recent_nodes(tx).exclude(state=NodeState.STOPPED)
-    has_other_server = Exists(servers.exclude(incarnation=writer.incarnation))
+    servers = _recently_seen_servers(tx).exclude(state=NodeState.STOPPED)
+    has_other_server = Exists(servers.exclude(incarnation=this_process.incarnation))
     has_older_server = Exists(servers.filter(version__in=_VERSIONS_WITHOUT_PARTS))
     return Queue.objects.filter(_IS_UNLIMITED, has_other_server, ~has_older_server)
 
@@ -132,11 +132,11 @@ def needs_recount(tx: Tx) -> Q:
     has_run_since = Q(heartbeat_at__gte=OuterRef("parts_folded_at"))
     older_servers = Node.objects.filter(is_alive | has_run_since, version__in=_VERSIONS_WITHOUT_PARTS)
     parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer="")
-    abandoned = parts_of_servers.exclude(writer__in=_recent_nodes(tx).values("incarnation"))
+    abandoned = parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation"))
     return ~_IS_UNLIMITED | Q(Exists(older_servers)) | Q(Exists(abandoned))
 
 
-def _recent_nodes(tx: Tx) -> QuerySet[Node]:
+def _recently_seen_servers(tx: Tx) -> QuerySet[Node]:
     return Node.objects.filter(heartbeat_at__gte=seconds_ago(tx, NODE_SILENCE_SECONDS_MAX))
 
 
@@ -148,50 +148,50 @@ def seconds_ago(tx: Tx, seconds: int) -> RawSQL:
 # -- Opening
 
 
-def open_for(tx: Tx, queue_ids: Collection[str]) -> None:
+def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
     """Gives this process a part in each of the queues that should have parts."""
-    queues = _lock_queues(tx, queue_ids)
+    queues = lock_queues(tx, queue_ids)
     # Setting an application's limit cannot lock queues that are created meanwhile, so the application's lock is needed
     # to keep parts from opening under such a limit.
-    tx.rows(*_lock_applications_query(tx, queues))
-    deserving = list(deserving_parts(tx).filter(pk__in=queues).values_list("pk", flat=True))
+    tx.rows(*lock_applications_query(tx, queues))
+    deserving = list(eligible_queues(tx).filter(pk__in=queues).values_list("pk", flat=True))
     Queue.objects.filter(pk__in=deserving).filter(parts_folded_at=None).update(parts_folded_at=tx.now_us)
     _add_own_parts(tx, {queue_id: queues[queue_id] for queue_id in deserving})
 
 
-def join(queue_ids: Collection[str]) -> None:
-    """Brings `writer.parts` up to date for these queues, after an update of their counts has matched no row.
+def refresh_own_parts(queue_ids: Collection[str]) -> None:
+    """Brings `this_process.parts` up to date for these queues, after an update of their counts has matched no row.
 
     Where a queue has parts, this process gets one too. If the queue has a limit by now, its parts are closed instead.
     """
 
     def run(tx: Tx) -> None:
-        queues = _with_parts(_lock_queues(tx, queue_ids))
+        queues = with_parts(lock_queues(tx, queue_ids))
         limited = set(Queue.objects.filter(~_IS_UNLIMITED, pk__in=queues).values_list("pk", flat=True))
         close(tx, limited)
         _add_own_parts(tx, {queue_id: queue for queue_id, queue in queues.items() if queue_id not in limited})
 
-    _forget(queue_ids)
+    _forget_own_parts(queue_ids)
     run_idempotent_transaction(run)
 
 
-def _add_own_parts(tx: Tx, queues: _Queues) -> None:
-    """Inserts this process's missing parts in the locked queues. `writer` learns of them after the commit."""
+def _add_own_parts(tx: Tx, queues: LockedQueues) -> None:
+    """Inserts this process's missing parts in the locked queues. `this_process` learns of them after the commit."""
     if not queues:
         return
     # A part whose server has no recent heartbeat looks abandoned, so such a process uses the shared part, named "".
-    has_heartbeat = _recent_nodes(tx).filter(incarnation=writer.incarnation).exists()
-    name = writer.incarnation if has_heartbeat else ""
+    has_heartbeat = _recently_seen_servers(tx).filter(incarnation=this_process.incarnation).exists()
+    name = this_process.incarnation if has_heartbeat else ""
     parts = {queue_id: Part(queue_id, queue.application_id, name) for queue_id, queue in queues.items()}
     present = set(CountPart.objects.filter(queue_id__in=parts, writer=name).values_list("queue_id", flat=True))
     missing = [(*part, 0, 0) for part in parts.values() if part.queue_id not in present]
     tx.insert("orbit_count_part", (*Part._fields, *Counts._fields), missing)
-    tx.after_commit(partial(writer.parts.update, parts))
+    tx.after_commit(partial(this_process.parts.update, parts))
 
 
-def _forget(queue_ids: Collection[str]) -> None:
+def _forget_own_parts(queue_ids: Collection[str]) -> None:
     for queue_id in queue_ids:
-        writer.parts.pop(queue_id, None)
+        this_process.parts.pop(queue_id, None)
 
 
 # -- Folding and closing
@@ -202,45 +202,45 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
 
     It skips locked queues and parts, and waits for no lock once it has locked a part.
     """
-    queues = _with_parts(_lock_queues(tx, queue_ids, skip_locked=True))
+    queues = with_parts(lock_queues(tx, queue_ids, skip_locked=True))
     # Queues that need a recount are left to `close`. Folding would advance `parts_folded_at`, and so erase the sign
     # that an older server has run since the last fold.
-    for queue_id in _to_recount(tx, queues):
+    for queue_id in _needing_recount(tx, queues):
         del queues[queue_id]
     if not queues:
         return
     now_us = tx.now_us
     # Unlike `close`, this locks the applications before the parts. That cannot deadlock, because locked parts are
     # skipped.
-    _, parts = tx.queries(_lock_applications_query(tx, queues), _lock_parts_query(tx, queues, skip_locked=True))
+    _, parts = tx.queries(lock_applications_query(tx, queues), lock_parts_query(tx, queues, skip_locked=True))
     # A total is negative if a skipped part counts tasks whose end another part has counted. Such a queue is left out.
-    totals = {queue_id: total for queue_id, total in _totals(queues, parts).items() if min(total) >= 0}
+    totals = {queue_id: total for queue_id, total in totals_by_queue(queues, parts).items() if min(total) >= 0}
     part_refs = [part_ref for part_ref, queue_id, *_ in parts if queue_id in totals]
     if part_refs:
         zeros = [Counts()._asdict()] * len(part_refs)
         emptied = tx.dialect.update_by_id("orbit_count_part", "part_ref", part_refs, zeros)
-        tx.script([emptied, *_store_statements(tx, queues, totals, folded_at=now_us)])
+        tx.script([emptied, *store_statements(tx, queues, totals, folded_at=now_us)])
 
 
 def close(tx: Tx, queue_ids: Collection[str]) -> None:
     """Locks the queues, waits for their writers and removes the parts. The rows then have the whole counts."""
-    queues = _with_parts(_lock_queues(tx, queue_ids))
+    queues = with_parts(lock_queues(tx, queue_ids))
     if not queues:
         return
     # A concurrent writer changes tasks and counts alike, so the difference between them stays the same. The slow count
     # of the tasks can therefore run before the parts are locked.
-    corrections = {queue_id: _missing_from_counts(tx, queue_id) for queue_id in _to_recount(tx, queues)}
-    parts, _ = tx.queries(_lock_parts_query(tx, queues), _lock_applications_query(tx, queues))
-    totals = _totals(queues, parts)
+    corrections = {queue_id: correction_of(tx, queue_id) for queue_id in _needing_recount(tx, queues)}
+    parts, _ = tx.queries(lock_parts_query(tx, queues), lock_applications_query(tx, queues))
+    totals = totals_by_queue(queues, parts)
     for queue_id, total in totals.items():
         corrected = total.plus(*corrections.get(queue_id, Counts()))
         totals[queue_id] = Counts(max(0, corrected.unfinished), max(0, corrected.running))
-    _restore_if_deleted([queue_id for queue_id in corrections if totals[queue_id].unfinished])
+    undelete_queues([queue_id for queue_id in corrections if totals[queue_id].unfinished])
     removals = [("DELETE FROM orbit_count_part WHERE part_ref = %s", [ref]) for ref, *_ in parts]
     recounted_applications = sorted({queues[queue_id].application_id for queue_id in corrections})
-    sums = [_sum_queues_statement(application_id) for application_id in recounted_applications]
-    tx.script([*removals, *_store_statements(tx, queues, totals, folded_at=None), *sums])
-    tx.after_commit(partial(_forget, queues))
+    sums = [sum_queues_statement(application_id) for application_id in recounted_applications]
+    tx.script([*removals, *store_statements(tx, queues, totals, folded_at=None), *sums])
+    tx.after_commit(partial(_forget_own_parts, queues))
     for queue_id, correction in corrections.items():
         if any(correction):
             tx.after_commit(partial(telemetry.counters_corrected, queue_id, **correction._asdict()))
@@ -257,8 +257,8 @@ def close_application(tx: Tx, application_id: str) -> None:
 
 def wait_for_writers(tx: Tx, queue_id: str) -> None:
     """Waits for the open transactions that have written a queue's parts, by locking them. The queue must be locked."""
-    tx.rows(*_lock_parts_query(tx, [queue_id]))
+    tx.rows(*lock_parts_query(tx, [queue_id]))
 
 
-def _to_recount(tx: Tx, queue_ids: Collection[str]) -> list[str]:
+def _needing_recount(tx: Tx, queue_ids: Collection[str]) -> list[str]:
     return list(Queue.objects.filter(needs_recount(tx), pk__in=queue_ids).values_list("pk", flat=True))

@@ -17,7 +17,7 @@ class Counts(NamedTuple):
         return Counts(self.unfinished + unfinished, self.running + running)
 
 
-class _Queue(NamedTuple):
+class LockedQueue(NamedTuple):
     """A locked row of `orbit_queue`. Its `stored` counts do not include the parts."""
 
     application_id: str
@@ -25,10 +25,10 @@ class _Queue(NamedTuple):
     stored: Counts
 
 
-_Queues = Mapping[str, _Queue]
+LockedQueues = Mapping[str, LockedQueue]
 
 
-def _lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, _Queue]:
+def lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, LockedQueue]:
     if not queue_ids:
         return {}
     rows = tx.rows(
@@ -38,16 +38,16 @@ def _lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = Fals
         sorted(queue_ids),
     )
     return {
-        queue_id: _Queue(application_id, has_parts=folded_at is not None, stored=Counts(*counts))
+        queue_id: LockedQueue(application_id, has_parts=folded_at is not None, stored=Counts(*counts))
         for queue_id, application_id, folded_at, *counts in rows
     }
 
 
-def _with_parts(queues: _Queues) -> dict[str, _Queue]:
+def with_parts(queues: LockedQueues) -> dict[str, LockedQueue]:
     return {queue_id: queue for queue_id, queue in queues.items() if queue.has_parts}
 
 
-def _lock_parts_query(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
+def lock_parts_query(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
     return (
         "SELECT part_ref, queue_id, unfinished, running"
         f" FROM orbit_count_part{tx.dialect.force_unique_index('count_part_unique')}"
@@ -57,7 +57,7 @@ def _lock_parts_query(tx: Tx, queues: Collection[str], *, skip_locked: bool = Fa
     )
 
 
-def _lock_applications_query(tx: Tx, queues: _Queues) -> Query:
+def lock_applications_query(tx: Tx, queues: LockedQueues) -> Query:
     application_ids = sorted({queue.application_id for queue in queues.values()})
     return (
         f"SELECT 1 FROM orbit_application{tx.dialect.force_primary_key()}"
@@ -66,15 +66,17 @@ def _lock_applications_query(tx: Tx, queues: _Queues) -> Query:
     )
 
 
-def _totals(queues: _Queues, parts: Sequence[tuple[int, str, int, int]]) -> dict[str, Counts]:
-    """Returns each queue's stored counts plus those of its parts, given the rows of `_lock_parts_query`."""
+def totals_by_queue(queues: LockedQueues, parts: Sequence[tuple[int, str, int, int]]) -> dict[str, Counts]:
+    """Returns each queue's stored counts plus those of its parts, given the rows of `lock_parts_query`."""
     totals = {queue_id: queue.stored for queue_id, queue in queues.items()}
     for _, queue_id, unfinished, running in parts:
         totals[queue_id] = totals[queue_id].plus(unfinished, running)
     return totals
 
 
-def _store_statements(tx: Tx, queues: _Queues, totals: Mapping[str, Counts], *, folded_at: int | None) -> list[Query]:
+def store_statements(
+    tx: Tx, queues: LockedQueues, totals: Mapping[str, Counts], *, folded_at: int | None
+) -> list[Query]:
     """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much."""
     changes: dict[str, Counts] = {}
     for queue_id, total in totals.items():

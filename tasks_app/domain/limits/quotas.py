@@ -48,7 +48,7 @@ def counter_statements(
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
     }
-    count_parts.writer.note_written(queue_changes)  # tells the upkeep of parts which queues this process uses
+    count_parts.this_process.note_written(queue_changes)  # tells the upkeep of parts which queues are in use
     queue_rows = {queue_id: change for queue_id, change in queue_changes.items() if queue_id not in parts}
     application_rows = _application_row_changes(applications, queue_changes, parts)
 
@@ -68,9 +68,10 @@ def counter_statements(
             if checks_limits and queue_id in queue_rows and _is_refused_by_limit(queue_id, queue_rows[queue_id]):
                 raise _refusal(queue_rows[queue_id], QueueFull)
         if queue_ids:
-            # No limit explains the miss, so this process was wrong about the queue's parts. `join` brings its list of
+            # No limit explains the miss, so this process was wrong about the queue's parts. It brings its list of
             # parts up to date, and the transaction then runs again.
-            raise Restart("the parts of a queue's counts were opened or closed", partial(count_parts.join, queue_ids))
+            refresh = partial(count_parts.refresh_own_parts, queue_ids)
+            raise Restart("the parts of a queue's counts were opened or closed", refresh)
         if unmatched:
             raise _refusal(application_rows[unmatched[0]], ApplicationFull)
 

@@ -10,7 +10,7 @@ from tasks_app.models.counts import count_sql
 from tasks_app.states import LEASED, UNFINISHED
 
 
-def _missing_from_counts(tx: Tx, queue_id: str) -> Counts:
+def correction_of(tx: Tx, queue_id: str) -> Counts:
     """Counts a queue's tasks, and returns what must be added to its stored counts to make them right."""
     tasks = f"SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s"
     differences, params = [], []
@@ -22,7 +22,7 @@ def _missing_from_counts(tx: Tx, queue_id: str) -> Counts:
     return Counts(*row)
 
 
-def _restore_if_deleted(queue_ids: Sequence[str]) -> None:
+def undelete_queues(queue_ids: Sequence[str]) -> None:
     """Undoes the deletion of queues that still have tasks.
 
     An older release takes a queue for empty, and lets it be deleted, if only the parts count its tasks.
@@ -31,7 +31,7 @@ def _restore_if_deleted(queue_ids: Sequence[str]) -> None:
     Queue.objects.filter(pk__in=queue_ids).exclude(deleted_at=None).update(deleted_at=None, max_unfinished=None)
 
 
-def _sum_queues_statement(application_id: str) -> Query:
+def sum_queues_statement(application_id: str) -> Query:
     """Returns the statement that sets an application's counts to the sums of its queues' counts.
 
     No concurrent change is lost: a transaction that has yet to commit a queue's row waits for the application's row,

@@ -3,7 +3,7 @@
 A part is one server's own row for a queue's counts (`limits/count_parts.py`). Folding adds the parts to the queue's
 row. Closing also removes them, so that transactions write the queue's row again.
 
-`count_parts.writer` is this process's state: the parts that it has open, and the queues whose counts it has written.
+`count_parts.this_process` is this process's state: the parts that it has open, and the queues whose counts it has written.
 """
 
 import time
@@ -32,7 +32,7 @@ class PartUpkeep:
     """Maintains the parts. Every server runs one. The first to find that a queue is due folds all the queue's parts."""
 
     def __init__(self, incarnation: str) -> None:
-        count_parts.writer.incarnation = incarnation
+        count_parts.this_process.incarnation = incarnation
         # In monotonic seconds. Until `_busy_until`, every step looks for parts to fold, because this server has written
         # to its own parts recently. After that, a step looks for them only once `_next_check_at` has passed.
         self._busy_until = self._next_check_at = 0.0
@@ -41,8 +41,8 @@ class PartUpkeep:
     def step(self) -> None:
         """Folds the parts that are due, and opens parts for the queues that this server wrote and that need one."""
         now = time.monotonic()
-        written = count_parts.writer.take_written()  # the queues written since the last step
-        without_part = [queue_id for queue_id in written if queue_id not in count_parts.writer.parts]
+        written = count_parts.this_process.take_written()  # the queues written since the last step
+        without_part = [queue_id for queue_id in written if queue_id not in count_parts.this_process.parts]
         has_written_parts = len(without_part) < len(written)
         if has_written_parts:
             self._busy_until = now + 2 * FOLD_SECONDS  # long enough for this write's fold to become due
@@ -51,8 +51,8 @@ class PartUpkeep:
             self._next_check_at = now + IDLE_CHECK_SECONDS
         if without_part:
             with reading() as tx:
-                deserving = count_parts.deserving_parts(tx).filter(pk__in=without_part)
-            self._in_batches(count_parts.open_for, deserving.values_list("application_id", "pk"))
+                deserving = count_parts.eligible_queues(tx).filter(pk__in=without_part)
+            self._in_batches(count_parts.open_own_parts, deserving.values_list("application_id", "pk"))
 
     def fold_due(self) -> None:
         """Closes the parts of the queues that need a recount, and folds the others' if that is due."""
@@ -85,7 +85,7 @@ class PartUpkeep:
         An older release, which ignores parts, may start next, so the queues' rows must have the whole counts. Servers
         that keep running open new parts.
         """
-        if self._has_seen_parts or count_parts.writer.parts:
+        if self._has_seen_parts or count_parts.this_process.parts:
             queues = Queue.objects.exclude(parts_folded_at=None)
             self._in_batches(count_parts.close, queues.values_list("application_id", "pk"))
 

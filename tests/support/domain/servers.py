@@ -29,27 +29,27 @@ def register_node(version: str = VERSION) -> str:
 class Server:
     def __init__(self) -> None:
         self.name = register_node()
-        self._writer = count_parts.Writer()
+        self._writer = count_parts.ProcessParts()
         self._unwritten = deferred.Unwritten()
         self.enter()
         self.upkeep = PartUpkeep(self.name)
 
     def enter(self) -> "Server":
         """From now on, the process acts as this server."""
-        count_parts.writer, deferred.unwritten = self._writer, self._unwritten
+        count_parts.this_process, deferred.unwritten = self._writer, self._unwritten
         return self
 
     def open_part(self, queue_id: str) -> None:
         self.enter()
-        run_transaction(lambda tx: count_parts.open_for(tx, [queue_id]))
+        run_transaction(lambda tx: count_parts.open_own_parts(tx, [queue_id]))
 
 
 @pytest.fixture
 def servers(tenant: f.Tenant) -> Iterator[tuple[Server, Server]]:
     """Two servers that have parts in the tenant's queue. The process acts as the first."""
-    original = count_parts.writer, deferred.unwritten
+    original = count_parts.this_process, deferred.unwritten
     pair = Server(), Server()
     for server in reversed(pair):
         server.open_part(tenant.queue_id)
     yield pair
-    count_parts.writer, deferred.unwritten = original
+    count_parts.this_process, deferred.unwritten = original

@@ -323,7 +323,7 @@ class Ledger:
             writes = []
         if is_last and self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
-        parts = count_parts.writer.parts_in(queues)
+        parts = count_parts.this_process.parts_in(queues)
         # `check_counters` takes the row counts of `counters`, and raises if a limit has kept one from matching.
         counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
         if is_last and self.keys:

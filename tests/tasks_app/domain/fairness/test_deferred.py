@@ -257,7 +257,7 @@ def test_a_server_with_too_many_unwritten_changes_writes_at_once(tenant, monkeyp
 
 def test_a_command_writes_at_once(tenant):
     task_id = f.submit(tenant, fairness_key="a")
-    count_parts.writer = count_parts.Writer()
+    count_parts.this_process = count_parts.ProcessParts()
     f.cancel(tenant, task_id)
     assert shares() == {}
 

@@ -96,7 +96,7 @@ def test_every_kind_of_read_includes_the_parts(tenant, second):
 
 def test_a_command_ends_a_task_that_only_a_part_counts(tenant):
     task_id = f.submit(tenant)
-    count_parts.writer = count_parts.Writer()
+    count_parts.this_process = count_parts.ProcessParts()
 
     f.cancel(tenant, task_id)
 

@@ -1,11 +1,8 @@
-"""Queues what a worker has to send, and packs it into frames.
+"""Queues what a worker has to send, and packs it into JSON messages, each of which is one WebSocket frame.
 
-`WorkerProtocol.frames` calls the `…_frames` methods. Each returns as many frames as the limits on unanswered requests
-allow, and leaves the rest queued.
-
-A *frame* is the JSON text of one message. `Requests.batch` removes from a queue what fits into one frame, and returns
-that frame. `node_inquires`, `node_starts_next` and the `with_…` arguments say which optional members the server
-supports. With `node_starts_next`, a `finish` also starts the attempt that takes over the slot.
+`WorkerProtocol.frames` calls the `…_frames` methods, and sends what they return. The number and the size of the
+unanswered requests are limited, so each method returns the messages that `Requests` has room for, and leaves the rest
+queued for a later call.
 """
 
 from collections import deque
@@ -40,19 +37,21 @@ class Outgoing:
         self.steps: deque[StepReport] = deque()
         self.finishes: deque[Attempt] = deque()
         self.releases: deque[Attempt] = deque()
-        self.progress: deque[Attempt] = deque()  # Renewed early, because a renewal carries the progress.
+        self.progress: deque[Attempt] = deque()  # `renewals.py` sends these attempts' progress in a `renew` message.
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
         self.is_drain_due = False  # Whether the message `drain` must be sent.
-        self._next_log_round_at = 0.0  # When the next periodic round of log lines begins.
-        self._ids_left_in_log_round: deque[str] = deque()  # The ids in `logs` whose lines are due.
+        self._next_log_round_at = 0.0
+        self._ids_left_in_log_round: deque[str] = deque()
 
     def start_frames(self) -> list[str]:
         frames = []
         while self.starts and self._requests.has_room:
+            # `batch` removes as many items from the queue as fit into one message, and returns that message.
             frames.append(self._requests.batch("start", self.starts, lambda attempt: attempt.lease_item))
         return frames
 
     def step_frames(self, *, node_inquires: bool) -> list[str]:
+        """Return `step` messages. They name a step's reconcile function only if the server supports inquiries."""
         frames = []
         while self.steps and self._requests.has_room_for("step"):
             frame = self._requests.batch("step", self.steps, lambda report: report.item(node_inquires=node_inquires))
@@ -62,21 +61,36 @@ class Outgoing:
     def finish_frames(
         self, now: float, *, node_starts_next: bool, with_retry_request: bool, with_wait_cause: bool
     ) -> list[str]:
-        """Return the queued results in their order, up to the first attempt that still has unsent log lines."""
+        """Return `finish` messages, which report the outcomes of attempts in the order in which they were queued.
+
+        The flags say which optional fields the server supports. With `node_starts_next`, an item can also start the
+        attempt that the worker runs next, which saves a `start` message.
+        """
         encode = finish_and_next_item if node_starts_next else finish_item
-        item_of = partial(encode, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
-        frames = []
-        sendable = deque(takewhile(lambda attempt: attempt.attempt_id not in self.logs, self.finishes))
+        encode_item = partial(encode, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
+
+        # Log lines go before their attempt's `finish`. If A, B and C are queued and B has lines left, only A is sent.
+        sendable = deque(takewhile(self._has_no_unsent_logs, self.finishes))
         sendable_count = len(sendable)
+        frames = []
         while sendable and self._requests.has_room_for("finish"):
-            frames.append(self._requests.batch("finish", sendable, item_of, sent_at=now))
+            frames.append(self._requests.batch("finish", sendable, encode_item, sent_at=now))
+
+        # `batch` has removed the sent attempts only from the copy.
         sent_count = sendable_count - len(sendable)
         for _ in range(sent_count):
             self.finishes.popleft()
         return frames
 
+    def _has_no_unsent_logs(self, attempt: Attempt) -> bool:
+        return attempt.attempt_id not in self.logs
+
     def next_finishes(self) -> Iterator[Attempt]:
-        """Yield the attempts whose `finish` can be sent soon, because few bytes of results are ahead of it."""
+        """Yield the finished attempts that will be reported soon, so that their `finish` can start another attempt.
+
+        At most about WINDOW_BYTES of results are sent before the server replies. A `finish` that is queued behind more
+        than that is left out, because the start that it carried would have to wait for those replies.
+        """
         if not self._requests.has_room_for("finish"):
             return
         bytes_ahead = 0
@@ -100,32 +114,43 @@ class Outgoing:
         return [self._requests.frame("drain")]
 
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
-        """Return the log lines that are due: once a second, and before their attempt's `finish`.
+        """Return `log` messages. A running attempt's lines are sent once a second, and a finished attempt's at once.
 
-        They are never sent twice, and they are dropped if the server does not accept logs.
+        Lines are never sent twice, and they are dropped if the server does not accept logs.
+        """
+        self._begin_log_round_if_due(now)
+        frames = []
+        due_attempts = self._take_attempts_with_due_logs()
+        while self._requests.has_bytes_left_for("log"):
+            # `log_item` takes the lines out of the attempt, so it is called even if they are not sent.
+            items = [log_item(attempt) for attempt in islice(due_attempts, _LOG_ITEMS_PER_FRAME)]
+            if not items:
+                break
+            if server_accepts_logs:
+                frames.append(self._requests.frame("log", subjects=(), items=items))
+        return frames
+
+    def _begin_log_round_if_due(self, now: float) -> None:
+        """Give each attempt that has unsent lines one turn to send them, unless the previous round is unfinished.
+
+        On a slow connection, a round can take many calls of `log_frames`. An attempt that logs again meanwhile waits
+        for the next round, so it cannot crowd out the others.
         """
         if now >= self._next_log_round_at and not self._ids_left_in_log_round:
             self._next_log_round_at = now + _LOG_ROUND_SECONDS
             self._ids_left_in_log_round.extend(self.logs)
-        frames = []
-        due = self._take_attempts_with_due_logs()
-        while self._requests.has_bytes_left_for("log"):
-            # `log_item` takes the lines out of the attempt, so it is called even if they are not sent.
-            items = [log_item(attempt) for attempt in islice(due, _LOG_ITEMS_PER_FRAME)]
-            if not items:
-                break
-            if server_accepts_logs:
-                frames.append(self._requests.frame("log", (), items))
-        return frames
 
     def _take_attempts_with_due_logs(self) -> Iterator[Attempt]:
-        """Remove and yield the attempts whose lines are due, beginning with those that delay a `finish`."""
+        """Yield the finished attempts that have unsent lines, and then the rest of the round.
+
+        Each attempt is removed from `logs` only when it is yielded, so the caller can stop at any point.
+        """
         for attempt in self.finishes:
             if attempt.attempt_id in self.logs:
                 yield self.logs.pop(attempt.attempt_id)
         while self._ids_left_in_log_round:
             attempt_id = self._ids_left_in_log_round.popleft()
-            if attempt_id in self.logs:
+            if attempt_id in self.logs:  # The loop above may have taken it, in this call or an earlier one.
                 yield self.logs.pop(attempt_id)
 
 

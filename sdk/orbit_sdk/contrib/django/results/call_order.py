@@ -1,13 +1,14 @@
-"""Sorts a page of `find_results` by the time of the calls, and finds where the next page begins.
+"""Sorts a page of `find_results` by the time of the `enqueue()` calls, and finds where the next page begins.
 
-Two orders matter. *Orbit's order* is that in which it accepted the tasks, and pages are cut from it. *Call order* is
-that of the `enqueue()` calls, and the user sees each page in it. They differ if one call overtakes another in the
-outbox. Both put the newest first.
+Results are read in the order in which Orbit accepted their tasks, but each page is shown in the order of the calls.
+Both put the newest first. They differ if one call overtakes another in the outbox.
 
-The user asks for the next page with the id of the last result shown. After sorting, that may not be the page's last
-result in Orbit's order. The first pages are then read again, to find where that page really ended.
+Suppose that A, B and C are enqueued in this order, and the urgent C overtakes B. The results are read as B, C, A. With
+a limit of 2, the first page is read as [B, C] and shown as [C, B], so the user asks for the page after B. Reading on
+from B would list C again. The first page is therefore read once more, to find that its last result read was C.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
@@ -18,8 +19,16 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
 
-REREAD_RESULTS_MAX = 400  # The search for a page's end stops after about this many results.
-CallKey = tuple[datetime, datetime, int]  # sorts calls by time; see `call_key`
+REREAD_RESULTS_MAX = 400  # Reading the first pages again stops after about this many results.
+
+
+class CallKey(NamedTuple):
+    """Sorts outbox entries in the order of their calls, oldest first."""
+
+    created_at: datetime
+    # The entries of one `enqueue_many()` have the same `created_at`, so these two break the tie.
+    due_at: datetime
+    entry_id: int
 
 
 class Listed(NamedTuple):
@@ -27,88 +36,125 @@ class Listed(NamedTuple):
 
     created_at: datetime  # of the task in Orbit, or of the outbox entry if Orbit has no task
     result: OrbitTaskResult
-    call_key: CallKey | None  # None for a task without an outbox entry
+    call_key: CallKey | None  # None for a task without an outbox entry, such as a child
 
 
-# `read_after(result_id, limit)` returns the results that follow that one in Orbit's order. None starts at the newest.
+# `read_after(result_id, limit)` returns the results that follow that one, unsorted. None starts at the newest.
 ReadAfter = Callable[[str | None, int], list[Listed]]
-
-
-def call_key(entry: "OutboxEntry | None") -> CallKey | None:
-    """Return the entry's sort key in call order.
-
-    The entries of one `enqueue_many()` have the same `created_at`, so the due time and the ID break the tie. Entries
-    with generated idempotency keys are inserted in call order, so their IDs decide. If the project chose the keys, only
-    the due times are in call order, so the ID is replaced with 0.
-    """
-    if entry is None:
-        return None
-    entry_id = entry.pk if entry.key.startswith(GENERATED_KEY_PREFIX) else 0
-    # A due time after `created_at` comes from a relay's retry, and says nothing about the order of the calls.
-    return entry.created_at, min(entry.next_attempt_at, entry.created_at), entry_id
 
 
 def page_after(
     read_after: ReadAfter, before: str | None, before_key: CallKey | None, limit: int
 ) -> list[OrbitTaskResult]:
-    """Return the page that follows the result `before`, whose sort key is `before_key`.
+    """Return the first page, or the page that follows the result with the id `before` and the call key `before_key`.
 
     If all pages have the same `limit`, they list each result once.
     """
-    page = read_after(before, limit)
     if before is None:
-        return [listed.result for listed in _in_call_order(page)]
-
-    # This page may have a result whose call was later than that of `before`. Sorting may have shown that result above
-    # `before` on the previous page, so the page must begin after the previous page's real end. The previous page
-    # included `before`, so it can have shown at most `limit - 1` of these results.
-    if _has_later_call(page[: limit - 1], before_key):
-        previous_end = _find_last_read_id(read_after, before, limit)
-        if previous_end != before:
-            page = read_after(previous_end, limit)
-
-    shown = _in_call_order(page)
-    # The user will continue from the last result shown. Check that `_find_last_read_id` can get from it to the real end.
-    if page and shown[-1] is not page[-1]:
-        real_end = page[-1]
-        next_starts_after = _find_last_read_id(read_after, shown[-1].result.id, limit)
-        if next_starts_after != real_end.result.id:  # The next page would repeat results, so the real end stays last.
-            shown = [*_in_call_order(page[:-1]), real_end]
+        shown = _in_call_order(read_after(None, limit))
+    else:
+        page = _read_next_page(read_after, before, before_key, limit)
+        shown = _in_call_order(page)
+        if not _can_continue_after(read_after, page, shown, limit):
+            # The last result read stays last, so that the next page can simply read on from it.
+            shown = [*_in_call_order(page[:-1]), page[-1]]
     return [listed.result for listed in shown]
 
 
-def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
-    """Sort newest first. A task without an entry, such as a child, stays above the calls accepted before it."""
-    # Each key is wrapped in a tuple, so that the empty tuple can stand for "before every call".
-    keys: list[tuple[CallKey, ...]] = []
-    latest_key: tuple[CallKey, ...] = ()
-    for listed in reversed(page):
-        key = latest_key if listed.call_key is None else (listed.call_key,)
-        latest_key = max(latest_key, key)
-        keys.append(key)
-    pairs = sorted(zip(reversed(keys), page, strict=True), key=lambda pair: pair[0], reverse=True)
-    return [listed for _, listed in pairs]
+def call_key(entry: "OutboxEntry | None") -> CallKey | None:
+    """Return the key that sorts the entry by the time of its call."""
+    if entry is None:
+        return None
+    # A due time after `created_at` comes from a relay's retry, and says nothing about the order of the calls.
+    due_at = min(entry.next_attempt_at, entry.created_at)
+    # `enqueue_many()` inserts entries with generated idempotency keys in call order. It may reorder those whose keys
+    # the project chose, to avoid deadlocks. Only their due times are then in call order, so their IDs are ignored.
+    is_inserted_in_call_order = entry.key.startswith(GENERATED_KEY_PREFIX)
+    entry_id = entry.pk if is_inserted_in_call_order else 0
+    return CallKey(entry.created_at, due_at, entry_id)
 
 
-def _has_later_call(page: Sequence[Listed], call: CallKey | None) -> bool:
-    return call is not None and any(listed.call_key is not None and listed.call_key > call for listed in page)
+def _read_next_page(
+    read_after: ReadAfter, last_shown_id: str, last_shown_key: CallKey | None, limit: int
+) -> list[Listed]:
+    """Read the results that follow the previous page, without repeating any that it showed."""
+    page = read_after(last_shown_id, limit)
+    # A result was on the previous page only if it sorted above the last one shown, as C does above B in the module's
+    # example. That page had room for at most `limit - 1` such results.
+    may_repeat_results = _has_later_call(page[: limit - 1], last_shown_key)
+    if not may_repeat_results:
+        return page
+
+    last_read_id = _find_last_read_id(read_after, last_shown_id, limit)
+    if last_read_id == last_shown_id:
+        return page
+    return read_after(last_read_id, limit)
+
+
+def _can_continue_after(read_after: ReadAfter, page: list[Listed], shown: list[Listed], limit: int) -> bool:
+    """Whether a request for the page after `shown`, which is `page` sorted, would find where `page` ends.
+
+    It may not if sorting has changed the last result, and the page is beyond REREAD_RESULTS_MAX.
+    """
+    if not page or shown[-1] is page[-1]:
+        return True
+    return _find_last_read_id(read_after, shown[-1].result.id, limit) == page[-1].result.id
+
+
+def _has_later_call(results: Sequence[Listed], key: CallKey | None) -> bool:
+    if key is None:
+        return False
+    return any(listed.call_key is not None and listed.call_key > key for listed in results)
 
 
 def _find_last_read_id(read_after: ReadAfter, last_shown_id: str, limit: int) -> str:
-    """Find the page that shows `last_shown_id` last, and return the id of its last result in Orbit's order.
+    """Find the page that shows `last_shown_id` last, and return the id of its last result before sorting.
 
     Only the first pages are searched. If none of them fits, it returns `last_shown_id`.
     """
-    results = read_after(None, limit)
-    requested_count = limit
-    while len(results) == requested_count and requested_count < REREAD_RESULTS_MAX:
-        if any(listed.result.id == last_shown_id for listed in results):
-            break
-        results += read_after(results[-1].result.id, requested_count)
-        requested_count *= 2  # the total so far, because each read asks for as many as all earlier ones
-
+    results = _read_first_pages(read_after, last_shown_id, limit)
     for start in range(0, len(results), limit):
         page = results[start : start + limit]
-        if _in_call_order(page)[-1].result.id == last_shown_id:
+        shown = _in_call_order(page)
+        if shown[-1].result.id == last_shown_id:
             return page[-1].result.id
     return last_shown_id
+
+
+def _read_first_pages(read_after: ReadAfter, wanted_id: str, limit: int) -> list[Listed]:
+    """Read whole pages from the newest result on, until they include `wanted_id` or reach REREAD_RESULTS_MAX.
+
+    Each read doubles the total, so a limit of 20 gives reads of 20, 20, 40, 80 and so on.
+    """
+    results = read_after(None, limit)
+    requested_count = limit
+    while requested_count < REREAD_RESULTS_MAX:
+        may_have_more = len(results) == requested_count
+        if not may_have_more or any(listed.result.id == wanted_id for listed in results):
+            break
+        results += read_after(results[-1].result.id, requested_count)
+        requested_count *= 2
+    return results
+
+
+def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
+    """Sort a page by the time of the calls, newest first.
+
+    A task without a call key, such as a child, stays above all the calls that Orbit accepted before it. It borrows the
+    newest of their keys, and the sort is stable. If there is no such call, the task stays at the end.
+    """
+    with_keys: deque[tuple[CallKey, Listed]] = deque()
+    at_the_end: deque[Listed] = deque()
+    newest_key = None
+    for listed in reversed(page):  # in the order of acceptance, oldest first
+        if listed.call_key is not None:
+            with_keys.appendleft((listed.call_key, listed))
+            if newest_key is None or listed.call_key > newest_key:
+                newest_key = listed.call_key
+        elif newest_key is not None:
+            with_keys.appendleft((newest_key, listed))
+        else:
+            at_the_end.appendleft(listed)
+
+    newest_first = sorted(with_keys, key=lambda pair: pair[0], reverse=True)
+    return [listed for _, listed in newest_first] + list(at_the_end)

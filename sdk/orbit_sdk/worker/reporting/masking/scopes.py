@@ -1,8 +1,12 @@
 """Keeps the arguments of a sensitive task out of its errors, its progress messages, all log records and Sentry.
 
-A *mask* (`values.py`) replaces those arguments with `***`. The context managers here store one in `attempt_scope`, a
-context variable, while a task runs. They also attach it to any exception that leaves their block, so that the reports
-about that exception are masked wherever it is caught.
+    with masking({"password": "hunter2"}, when=True):
+        logger.info("Trying hunter2")    # logs "Trying ***"
+        masked("hunter2 is wrong")       # returns "*** is wrong"
+        raise ValueError("hunter2")
+
+The block's `Mask` is kept in `attempt_scope`, a context variable, where the hooks in logging and Sentry find it. An
+exception is usually logged after it has left the block, so the mask is also attached to the exception.
 """
 
 from collections.abc import Iterator
@@ -14,36 +18,46 @@ from orbit_sdk.worker.reporting.masking.values import Mask, mask_for
 
 
 def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
-    """Return a context in which `masked`, logs and Sentry hide the values in `payload`, if `when` is true.
+    """Return a context manager that hides the values in `payload`, as in the example above, if `when` is true.
 
-    It includes the effect of `masking_errors`.
+    If logs are already masked, as when one sensitive task enqueues another, the block keeps the outer mask instead.
     """
-    # If a mask already applies, it stays in use.
-    return _masking_block_and_its_errors(mask_for() or Mask(payload)) if when else nullcontext()
+    if not when:
+        return nullcontext()
+    outer_mask = mask_for()
+    mask = Mask(payload) if outer_mask is None else outer_mask
+    return _masking_block_and_its_errors(mask)
 
 
 def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[None]:
-    """Return a context that masks only the reports about an exception that leaves it, if `when` is true.
+    """Like `masking`, but hide the values only in the reports about an exception that leaves the block.
 
-    Until there is such an exception, the payload's size costs nothing.
+    This is cheaper for a large payload, such as that of `enqueue_many()`, which is not read unless the block raises.
     """
-    return _masking_only_errors(payload) if when else nullcontext()
+    if not when:
+        return nullcontext()
+    return _masking_only_errors(payload)
 
 
 def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
-    """Return a context that also hides these values, which the payload does not show.
+    """Return a context manager that hides further texts, such as the decoded arguments of a pickled Celery message.
 
-    If a mask already applies, the values are added to it, and stay hidden after the block. Otherwise a new mask is
-    made. Without `in_logging`, only `masked` and `masked_json` use that new mask, and logs and Sentry do not.
+    Inside a block that has a mask, the texts are added to that mask, and stay hidden until that block ends. Otherwise
+    they get a new mask, which logs and Sentry use only with `in_logging`. `masked` and `masked_json` always use it.
     """
-    scope = attempt_scope.current()
-    mask = scope.mask if isinstance(scope.mask, Mask) else Mask(None, in_logging=in_logging)
+    attempt_values = attempt_scope.current()
+    mask = attempt_values.mask
+    if not isinstance(mask, Mask):
+        mask = Mask(payload=None, in_logging=in_logging)
     mask.add(values)
-    return _masking_block_and_its_errors(mask) if in_logging else attempt_scope.entered(scope._replace(mask=mask))
+
+    if in_logging:
+        return _masking_block_and_its_errors(mask)
+    return attempt_scope.entered(attempt_values._replace(mask=mask))
 
 
 def masks_logging() -> bool:
-    """Whether log records are masked at the moment."""
+    """Whether the caller is inside a block whose mask applies to log records."""
     return mask_for() is not None
 
 
@@ -63,8 +77,9 @@ def masked_json(value: object) -> object:
 def _masking_block_and_its_errors(mask: Mask) -> Iterator[None]:
     """Make `mask` the current one during the block, and attach it to an exception that leaves the block."""
     _hook_into_logging_and_sentry()
+    values_with_mask = attempt_scope.current()._replace(mask=mask)
     try:
-        with attempt_scope.entered(attempt_scope.current()._replace(mask=mask)):
+        with attempt_scope.entered(values_with_mask):
             yield
     except BaseException as error:
         mask.attach_to(error)
@@ -73,6 +88,7 @@ def _masking_block_and_its_errors(mask: Mask) -> Iterator[None]:
 
 @contextmanager
 def _masking_only_errors(payload: object) -> Iterator[None]:
+    """Attach a mask for `payload` to an exception that leaves the block."""
     _hook_into_logging_and_sentry()
     try:
         yield
@@ -82,6 +98,6 @@ def _masking_only_errors(payload: object) -> Iterator[None]:
 
 
 def _hook_into_logging_and_sentry() -> None:
-    """Hook into logging and Sentry. This is repeated, because a program can configure them at any time."""
+    """Install the hooks that apply masks. Each block does so, because a program can configure both at any time."""
     log_records.install()
     sentry.install()

@@ -37,7 +37,7 @@ def cases() -> Iterator[Case]:
 
 def _oldest_expired(kind: retention.Kind, cutoff: int) -> Sequence[str]:
     with reading() as tx:
-        return kind.find(tx, kind.start_after, cutoff, pacing.ROWS_MAX)[0][:BATCH_ROWS]
+        return kind.find(tx, kind.start_after, cutoff, pacing.ROWS_MAX).expired_ids[:BATCH_ROWS]
 
 
 def _delete_and_roll_back(kind: retention.Kind, keys: Sequence[str], cutoff: int, tx: Tx) -> int:

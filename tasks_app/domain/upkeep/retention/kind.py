@@ -1,7 +1,8 @@
-"""Describes a kind of row to retention."""
+"""Defines what retention must know about a kind of row: its period, and how to find and delete the expired ones."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from tasks_app.databases.transactions import Tx, database_now_us
@@ -9,38 +10,56 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.limits import MS_PER_DAY
 
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
-
-Expired = tuple[Sequence[Any], Any]  # the first two fields of `Found`
+BEFORE_ALL_IDS: Final = ""
 
 
 class Found(NamedTuple):
-    """The result of `Kind.find`: the keys to delete, and the key to continue after (None at the end).
+    """The result of reading the next rows of a table."""
 
-    A kind whose rows lie among many with a longer period also sets `is_final`. The others return a plain pair.
-    """
+    expired_ids: Sequence[Any]
+    continue_after: Any  # the ID after which to read next, or None if no rows are left
+    # Whether one of the other rows that were read may expire later. An unfinished task may still succeed, for example,
+    # but a failed one will never belong to the kind "succeeded".
+    needs_revisit: bool = True
 
-    keys: Sequence[Any]
-    after: Any
-    is_final: bool = False  # None of the other rows that were read can ever expire under this kind.
+
+class Scan(Enum):
+    """What a round of retention reads of a kind's table."""
+
+    FROM_START = auto()
+    FROM_LAST_ROUND = auto()  # The IDs rise with time, so a round continues where the last one ended.
+    ONCE_PER_REVISIT = auto()  # `find` reads the whole table, which is too slow for every round.
+
+
+Find = Callable[[Tx, Any, int, int], Found]
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Rows with one retention period. A `cutoff` is the present less that period: older rows may have expired.
+    """Rows with one retention period.
 
-    `find(tx, after, cutoff, size)` reads `size` rows after a key. `delete(tx, keys, cutoff)` returns a row count.
+    `find(tx, after, cutoff, size)` reads the `size` rows that follow the ID `after`. `delete(tx, row_ids, cutoff)`
+    returns the number of rows that it has deleted. `cutoff` is the result of `cutoff_of`.
     """
 
     name: str
     days: Callable[[], int]
-    find: Callable[[Tx, Any, int, int], Expired | Found]
+    find: Find
     delete: Callable[[Tx, Sequence[Any], int], int]
-    start_after: Any = ""  # below every key
-    save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
-    resumes: bool = False  # Its keys are time-ordered ids, so a round can continue where the last one ended.
-    scans_table: bool = False  # `find` reads the whole table, so it runs only twice a day.
-    find_overdue: Callable[[Tx, Any, int, int], Expired | Found] | None = None  # replaces `find` in `is_behind`
+    scan: Scan = Scan.FROM_START
+    start_after: Any = BEFORE_ALL_IDS
+    save_position: Callable[[str], None] | None = None  # called with the ID up to which nothing is left to delete
+    find_overdue: Find | None = None  # replaces `find` in `is_behind`
 
 
 def cutoff_of(days: int) -> int:
+    """Returns the time that many days ago. Only rows from before it can have expired."""
     return database_now_us() - days * US_PER_DAY
+
+
+def assumed_now(cutoff: int, days: int) -> int:
+    """Returns the time at which a period of `days` has this cutoff. A `find` uses it instead of the clock.
+
+    That is usually the present. But `is_behind` passes yesterday's cutoff, to learn what had expired by yesterday.
+    """
+    return cutoff + days * US_PER_DAY

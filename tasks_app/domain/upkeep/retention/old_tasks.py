@@ -1,7 +1,8 @@
-"""Finds and deletes old tasks."""
+"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters."""
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from django.conf import settings
 
@@ -11,10 +12,19 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.upkeep.retention import queries, workflow_children
-from tasks_app.domain.upkeep.retention.kind import US_PER_DAY, Expired
+from tasks_app.domain.upkeep.retention.kind import US_PER_DAY, Found, assumed_now
 from tasks_app.domain.upkeep.retention.pacing import ROWS_MAX
-from tasks_app.domain.upkeep.retention.queries import delete_statement, of_ended_tasks
+from tasks_app.domain.upkeep.retention.queries import delete_statement
 from tasks_app.models import Child, SequencePlace, Task
+
+
+class _OldTask(NamedTuple):
+    task_id: str
+    finished_at: int | None
+    attempts: int
+    attention: str | None  # Among ended tasks, only dead letters have it.
+    sequence_key: str | None
+    replayed_as: str | None
 
 
 def dead_letters_days() -> int:
@@ -22,70 +32,102 @@ def dead_letters_days() -> int:
     return max(settings.ORBIT.retain_tasks_days, settings.ORBIT.retain_dead_letters_days)
 
 
-def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
-    """Tasks that ended before the cutoff; only so many that their attempts fit into one statement too."""
-    # A dead letter is a task whose `attention` is set. Its period can be longer, so it has its own cutoff.
-    dead_cutoff = cutoff - (dead_letters_days() - settings.ORBIT.retain_tasks_days) * US_PER_DAY
+def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Finds the expired tasks that no replay, sequence or parent still needs."""
+    now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
-    rows, last = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
-    # A project deletes the completion records that are older than all of Orbit's tasks. A replay may need the record
-    # of its original, so the original stays as long as the replay.
-    replay_ids = [replay_id for *_, replay_id in rows if replay_id is not None]
-    replays = set(with_ids(Task, replay_ids).values_list("pk", flat=True)) if replay_ids else set()
-    dead_ids = [task_id for task_id, *_, attention, sequence_key, _ in rows if attention and sequence_key]
-    halting_a_sequence = set(with_ids(SequencePlace, dead_ids).values_list("pk", flat=True)) if dead_ids else set()
-    expired: list[str] = []
-    attempts = 0
-    for task_id, finished_at, starts, attention, _, replay_id in rows:
-        if replay_id in replays or task_id in halting_a_sequence:
-            continue
-        own_cutoff = cutoff if attention is None else dead_cutoff
-        if finished_at is None or finished_at >= own_cutoff:
-            continue
-        attempts += starts
-        if attempts > ROWS_MAX and expired:
-            last = expired[-1]
-            break
-        expired.append(task_id)
-    # Children stay until their parent has ended: it may read their results again after any of its waits.
-    parents = dict(Child.objects.filter(child_id__in=expired).values_list("child_id", "parent_id"))
-    as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
-    of_ended_parents = of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of)
-    all_parents = workflow_children.parents_of_replays(expired) | parents
-    return workflow_children.deletable_among(of_ended_parents, all_parents), last  # A replay may read the others.
+    rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
+    tasks = [_OldTask(*row) for row in rows]
+
+    needed = _with_existing_replay(tasks) | _halting_a_sequence(tasks)
+    expired = [task for task in tasks if _has_expired(task, now_us) and task.task_id not in needed]
+    task_ids = _first_within_attempt_limit(expired)
+    if len(task_ids) < len(expired):
+        continue_after = task_ids[-1]
+    return Found(_not_needed_by_parents(task_ids, now_us), continue_after)
 
 
-def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
-    """Like `find_tasks`, for `is_behind`.
+def _has_expired(task: _OldTask, now_us: int) -> bool:
+    days = settings.ORBIT.retain_tasks_days if task.attention is None else dead_letters_days()
+    return task.finished_at is not None and task.finished_at < now_us - days * US_PER_DAY
 
-    Leaves out replayed tasks, because the replay that kept one may have been deleted only just now.
+
+def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
+    """Returns the IDs of the tasks whose replay has not been deleted yet.
+
+    A replay may need its original's completion record. A project deletes the records that are older than all of Orbit's
+    tasks, so keeping the original also keeps its record.
     """
-    expired, last = find_tasks(tx, after, cutoff, size)
-    return list(with_ids(Task, expired).filter(replayed_as=None).values_list("pk", flat=True)), last
+    replay_ids = [task.replayed_as for task in tasks if task.replayed_as is not None]
+    if not replay_ids:
+        return set()
+    existing = set(with_ids(Task, replay_ids).values_list("pk", flat=True))
+    return {task.task_id for task in tasks if task.replayed_as in existing}
+
+
+def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
+    """Returns the IDs of the dead letters that are still in a sequence, whose later tasks wait for them."""
+    dead_ids = [task.task_id for task in tasks if task.attention and task.sequence_key]
+    if not dead_ids:
+        return set()
+    return set(with_ids(SequencePlace, dead_ids).values_list("pk", flat=True))
+
+
+def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
+    """Returns the IDs of as many tasks as one statement may delete the attempts of, but at least of the first task."""
+    task_ids: list[str] = []
+    attempts = 0
+    for task in tasks:
+        attempts += task.attempts
+        if attempts > ROWS_MAX and task_ids:
+            break
+        task_ids.append(task.task_id)
+    return task_ids
+
+
+def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
+    """Leaves out the children whose results may be read again: by an unfinished parent, or by a parent's replay."""
+    parents = dict(Child.objects.filter(child_id__in=task_ids).values_list("child_id", "parent_id"))
+    with_parent_ids = [(task_id, parents.get(task_id)) for task_id in task_ids]
+    without_unfinished_parent = queries.of_ended_tasks(with_parent_ids, as_of=now_us)
+    all_parents = workflow_children.parents_of_replays(task_ids) | parents
+    return workflow_children.deletable_among(without_unfinished_parent, all_parents)
+
+
+def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Finds the tasks that show that retention is behind.
+
+    A replayed task does not show that, because the replay that kept it may have been deleted only just now.
+    """
+    found = find_tasks(tx, after, cutoff, size)
+    never_replayed = with_ids(Task, found.expired_ids).filter(replayed_as=None)
+    return Found(list(never_replayed.values_list("pk", flat=True)), found.continue_after)
 
 
 def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """Deletes ended tasks, whose state is final. A task locked by another node or a replay is left for the next run."""
-    free = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
-    rows = free.order_by("pk").values_list("pk", "namespace_id", "attention", "tags")
+    """Deletes the tasks, and audits the number of dead letters. It skips tasks that another transaction has locked."""
+    unlocked = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
+    rows = unlocked.order_by("pk").values_list("pk", "namespace_id", "attention", "tags")
     if not rows:
         return 0
-    for owner, count in Counter(owner for _, owner, attention, _ in rows if attention is not None).items():
+    dead_letters = Counter(namespace_id for _, namespace_id, attention, _ in rows if attention is not None)
+    for namespace_id, count in dead_letters.items():
         data = {"tasks": count, "days": dead_letters_days()}
-        audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", owner, namespace_id=owner, data=data)
+        audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", namespace_id, namespace_id=namespace_id, data=data)
     tags_by_task = {task_id: tags for task_id, *_, tags in rows}
-    return delete_locked_tasks(tx, tags_by_task, [delete_statement("orbit_failure", "task_id", list(tags_by_task))])
+    delete_failures = delete_statement("orbit_failure", "task_id", list(tags_by_task))
+    return delete_locked_tasks(tx, tags_by_task, run_first=[delete_failures])
 
 
-def delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None], others: Sequence[Query]) -> int:
-    """Runs the `others` and deletes the tasks with their rows, in one round trip."""
-    locked, statements = list(tags_by_task), list(others)
-    if tagged := [task_id for task_id, tags in tags_by_task.items() if tags is not None]:
-        statements.append(delete_statement("orbit_task_tag", "task_id", tagged))
+def delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None], *, run_first: Sequence[Query]) -> int:
+    """Deletes the tasks and the rows that belong to them in one round trip, and returns the number of tasks."""
+    task_ids = list(tags_by_task)
+    tagged_ids = [task_id for task_id, tags in tags_by_task.items() if tags is not None]
+    statements = list(run_first)
+    if tagged_ids:
+        statements.append(delete_statement("orbit_task_tag", "task_id", tagged_ids))
     for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry"):
-        statements.append(delete_statement(table, "task_id", locked))
-    statements += [
-        delete_statement("orbit_child", "child_id", locked),
-        delete_statement("orbit_task", "task_id", locked),
-    ]
+        statements.append(delete_statement(table, "task_id", task_ids))
+    statements.append(delete_statement("orbit_child", "child_id", task_ids))
+    statements.append(delete_statement("orbit_task", "task_id", task_ids))
     return tx.script(statements)[-1]

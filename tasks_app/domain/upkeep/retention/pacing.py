@@ -1,36 +1,48 @@
-"""Decides how large retention's batches are, and how long it pauses."""
+"""Decides how many rows a batch of retention reads and deletes, and how long to pause after it.
+
+A batch reads some rows, and deletes the expired ones in one transaction. It deletes them in chunks and looks at the
+clock after each, so that it can commit early if the database is slow. Each size follows from the last measured speed.
+"""
 
 from typing import Final
 
-ROWS_MAX: Final = 500  # of one statement
-READ_ROWS_MIN: Final = 20  # of one batch
+ROWS_MAX: Final = 500  # of a read, a chunk or any other statement
 FIRST_READ_ROWS: Final = 100
-CHUNK_ROWS_MIN: Final = 5  # while the speed of the statements is not known
-LATEST_CHUNK_START_SECONDS: Final = (
-    0.025  # no statement of a batch starts after this time; a batch may hold its locks for 0.1 s
-)
+READ_ROWS_MIN: Final = 20
+CHUNK_ROWS_MIN: Final = 5
 BATCH_SECONDS_TARGET: Final = 0.04
+LATEST_CHUNK_START_SECONDS: Final = 0.025  # leaves room for a slow last chunk: a batch may hold its locks for 0.1 s
 PAUSE_RATIO: Final = 4  # ratio of pause time to working time
-PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.01, 2.0
-
-
-def rows_of_next_chunk(rows: int, *, took: float, left: float) -> int:
-    """How many rows fit into half of the seconds left, at the last statement's speed; at most twice as many."""
-    fitting = int(rows * left / 2 / took) if took > 0 else ROWS_MAX
-    return max(CHUNK_ROWS_MIN, min(ROWS_MAX, 2 * rows, fitting))
+PAUSE_SECONDS_MIN: Final = 0.01
+PAUSE_SECONDS_MAX: Final = 2.0
 
 
 def rows_of_next_read(rows: int, *, took: float) -> int:
-    """How many rows to read next, if deleting the expired ones among `rows` takes that long."""
-    return _rows_within_target(rows, took=took, at_least=READ_ROWS_MIN)
+    """Returns how many rows the next batch reads, if deleting the expired ones among `rows` took that many seconds."""
+    return _within_bounds(_rows_within_target(rows, took), previous=rows, minimum=READ_ROWS_MIN)
 
 
-def _rows_within_target(rows: int, *, took: float, at_least: int) -> int:
-    """How many rows fit into `BATCH_SECONDS_TARGET` at this speed; at most twice as many."""
-    fitting = round(rows * BATCH_SECONDS_TARGET / took) if took > 0 else ROWS_MAX
-    return max(at_least, min(ROWS_MAX, 2 * rows, fitting))
+def rows_of_first_chunk(rows: int, *, took: float) -> int:
+    """Returns the size of the next batch's first chunk, if all chunks of this batch had `rows` and took that long."""
+    return _within_bounds(_rows_within_target(rows, took), previous=rows, minimum=CHUNK_ROWS_MIN)
+
+
+def rows_of_next_chunk(rows: int, *, took: float, left: float) -> int:
+    """Returns how many rows can be deleted in half of the seconds `left`, at the speed of the last chunk."""
+    fitting = int(rows * left / 2 / took) if took > 0 else ROWS_MAX
+    return _within_bounds(fitting, previous=rows, minimum=CHUNK_ROWS_MIN)
+
+
+def _rows_within_target(rows: int, took: float) -> int:
+    """Scales `rows` to `BATCH_SECONDS_TARGET`. If 100 rows took 80 ms, for example, then 50 rows take 40 ms."""
+    return round(rows * BATCH_SECONDS_TARGET / took) if took > 0 else ROWS_MAX
+
+
+def _within_bounds(rows: int, *, previous: int, minimum: int) -> int:
+    """Keeps a size between its limits. It at most doubles, because one fast measurement may have been luck."""
+    return max(minimum, min(ROWS_MAX, 2 * previous, rows))
 
 
 def pause_seconds(worked_seconds: float) -> float:
-    """How long to pause after a batch. Unless batches are very slow, retention works for a fifth of the time."""
+    """Returns how long to pause after a batch. Unless batches are very slow, retention works a fifth of the time."""
     return min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS_MIN, worked_seconds * PAUSE_RATIO))

@@ -1,8 +1,8 @@
 """Lets one process at a time run retention, and stores how far it got for the process that takes over.
 
-Retention deletes old rows in key order. Some rows are old enough but have to stay, such as those of an unfinished task.
-Each round begins where the last one stopped, so it does not read those rows again. A *revisit* is a round that starts
-over, to see whether they have expired since.
+Retention deletes old rows in the order of their IDs. Some are old enough but have to stay, such as an unfinished task.
+Each round begins where the last one stopped, so it does not read those rows again. Twice a day, a *revisit* returns to
+them, to see whether they have expired since.
 """
 
 import json
@@ -17,23 +17,29 @@ from tasks_app.databases.transactions import database_now_us, run_idempotent_tra
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import RetentionProgress
 
-LEASE_SECONDS: Final = 180  # longer than the pause between two rounds, so that one node keeps the lease
+LEASE_SECONDS: Final = 180  # longer than the pause between two rounds, so that one server keeps the lease
 RENEW_SECONDS: Final = 1.0  # the shortest time between two writes of `renew_if_due`
 REVISIT_US: Final = 12 * 3600 * US_PER_SECOND  # how often the rows that had to stay are read again
-_ROW: Final = 1  # the primary key of the only row
+_ONLY_ROW_ID: Final = 1
+# The name of each field of `Progress` in the stored JSON. Servers of other releases read it too.
+_STORED_NAMES: Final = {
+    "periods": "periods",
+    "revisit_at": "revisit_at",
+    "continue_after": "starts",
+    "revisit_after": "final",
+}
 
 
 @dataclass
 class Progress:
-    """How far retention has got with each kind of row. A revisit starts over, to read the rows that had to stay.
-
-    Stored as JSON that nodes of other versions also read, so do not rename its fields.
-    """
+    """How far retention has got with each kind of row."""
 
     periods: dict[str, int | None] = field(default_factory=dict)  # the retention settings at the last revisit
     revisit_at: int = 0  # when the next revisit is due
-    starts: dict[str, str] = field(default_factory=dict)  # by kind, the key after which to continue
-    final: dict[str, str] = field(default_factory=dict)  # by kind, the key up to which no row can ever expire
+    continue_after: dict[str, str] = field(default_factory=dict)  # by kind, the ID after which the next round starts
+    # By kind, the ID after which a revisit starts. No earlier row can ever expire under that kind: the kind "succeeded"
+    # has no need to read last month's failures twice a day.
+    revisit_after: dict[str, str] = field(default_factory=dict)
 
     def is_revisit_due(self) -> bool:
         return self._is_outdated() or database_now_us() >= self.revisit_at
@@ -41,8 +47,17 @@ class Progress:
     def begin_revisit(self) -> None:
         """Returns to the rows that had to stay, and may have expired since."""
         if self._is_outdated():
-            self.periods, self.final = _configured_periods(), {}
-        self.starts, self.revisit_at = {}, database_now_us() + REVISIT_US
+            self.periods = _configured_periods()
+            self.revisit_after = {}
+        self.continue_after = {}
+        self.revisit_at = database_now_us() + REVISIT_US
+
+    def mark_scanned(self, kind_name: str) -> None:
+        """Notes, until the next revisit, that a kind's whole table has been read. Only the entry's presence counts."""
+        self.continue_after[kind_name] = ""
+
+    def was_scanned(self, kind_name: str) -> bool:
+        return kind_name in self.continue_after
 
     def _is_outdated(self) -> bool:
         """Whether a period has changed, or the clock was set back."""
@@ -50,13 +65,18 @@ class Progress:
 
 
 def stored_progress() -> Progress:
-    data = RetentionProgress.objects.filter(pk=_ROW).values_list("data", flat=True).first()
-    return _parsed(data or "{}")
+    data = RetentionProgress.objects.filter(pk=_ONLY_ROW_ID).values_list("data", flat=True).first()
+    return _from_json(data or "{}")
 
 
-def _parsed(data: str) -> Progress:
+def _from_json(data: str) -> Progress:
     stored = json.loads(data)
-    return Progress(**{name: stored[name] for name in asdict(Progress()) if name in stored})
+    fields = {name: stored[stored_name] for name, stored_name in _STORED_NAMES.items() if stored_name in stored}
+    return Progress(**fields)
+
+
+def _to_json(progress: Progress) -> str:
+    return json.dumps({_STORED_NAMES[name]: value for name, value in asdict(progress).items()})
 
 
 def _configured_periods() -> dict[str, int | None]:
@@ -77,20 +97,21 @@ class Lease:
 
         With `from_others`, it takes the lease from that process.
         """
-        row = RetentionProgress.objects.filter(pk=_ROW).first() or self._create_row()
+        row = RetentionProgress.objects.filter(pk=_ONLY_ROW_ID).first() or self._create_row()
         now_us = database_now_us()
-        # A lease that ends much too late was written before the clock was set back.
-        is_held = now_us < from_datetime(row.held_until) < now_us + 2 * LEASE_SECONDS * US_PER_SECOND
+        # A lease that ends later than this was written before the clock was set back, and is ignored.
+        latest_plausible_end = now_us + 2 * LEASE_SECONDS * US_PER_SECOND
+        is_held = now_us < from_datetime(row.held_until) < latest_plausible_end
         if is_held and row.holder != self._holder and not from_others:
             return None
         if not self._update(row.holder, held_until=to_datetime(now_us + self._term_us)):
             return None
-        return _parsed(row.data)
+        return _from_json(row.data)
 
     def renew(self, progress: Progress) -> bool:
         """Stores the progress, and returns whether this process still holds the lease."""
         held_until = to_datetime(database_now_us() + self._term_us)
-        return self._update(self._holder, held_until=held_until, data=json.dumps(asdict(progress)))
+        return self._update(self._holder, held_until=held_until, data=_to_json(progress))
 
     def renew_if_due(self, progress: Progress) -> bool:
         """Like `renew`, but returns True without a write if the last one was less than `RENEW_SECONDS` ago."""
@@ -101,11 +122,11 @@ class Lease:
 
     def _update(self, expected_holder: str, **columns: object) -> bool:
         """Makes this process the holder and writes `columns`. Returns False if a third process has the row by now."""
-        row = RetentionProgress.objects.filter(pk=_ROW, holder__in=[expected_holder, self._holder])
+        row = RetentionProgress.objects.filter(pk=_ONLY_ROW_ID, holder__in=[expected_holder, self._holder])
         self._renewed_at = time.monotonic()
         return bool(run_idempotent_transaction(lambda tx: row.update(holder=self._holder, **columns)))
 
     def _create_row(self) -> RetentionProgress:
-        row = RetentionProgress(progress_id=_ROW, holder=self._holder, held_until=to_datetime(0), data="{}")
+        row = RetentionProgress(progress_id=_ONLY_ROW_ID, holder=self._holder, held_until=to_datetime(0), data="{}")
         run_idempotent_transaction(lambda tx: RetentionProgress.objects.bulk_create([row], ignore_conflicts=True))
         return row

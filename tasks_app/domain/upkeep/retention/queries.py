@@ -1,7 +1,11 @@
-"""The queries that several kinds share."""
+"""Reads and deletes rows by primary key, for the kinds of retention.
+
+IDs begin with their time of creation, so the rows that may be old enough are the start of the primary key. No index on
+time is needed.
+"""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from django.db.models import Q
 
@@ -14,33 +18,40 @@ from tasks_app.domain.upkeep.checks import Row
 from tasks_app.models import Task
 from tasks_app.states import UNFINISHED
 
+ANY_ROW: Final = "1 = 1"
+
 
 def oldest_rows(
-    tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int, size: int
+    tx: Tx, table: str, id_column: str, columns: str, after: str, cutoff: int, size: int
 ) -> tuple[list[Row], Any]:
-    """The next rows that were made before the cutoff, and the last key if there may be more."""
+    """Returns the next rows from before the cutoff, each as its ID and the `columns`, and the ID to continue after."""
+    in_range = f"{id_column} > %s AND {id_column} < %s"
     rows = tx.rows(
-        f"SELECT {key}, {columns} FROM {table} WHERE {key} > %s AND {key} < %s ORDER BY {key} LIMIT {size}",
+        f"SELECT {id_column}, {columns} FROM {table} WHERE {in_range} ORDER BY {id_column} LIMIT {size}",
         [after, ids.id_floor(max(0, cutoff))],
     )
-    return rows, rows[-1][0] if len(rows) == size else None
+    return rows, last_id_if_full(rows, size)
+
+
+def last_id_if_full(rows: Sequence[Row], size: int) -> Any:
+    """Returns the ID to continue after, or None if the read returned fewer rows than it asked for."""
+    return rows[-1][0] if len(rows) == size else None
 
 
 def of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[Any]:
-    """The keys of those (key, task id) pairs that name no unfinished task, and none that ended after `as_of`.
+    """Takes pairs of a row's ID and a task's ID, and returns the IDs of the rows whose task has ended or is gone.
 
-    Callers compute `as_of` as the cutoff plus the period, which normally gives the present. For `is_behind` it gives a
-    day ago, so the old rows of a task that has only just ended are not overdue.
+    A task that ended after the time `as_of` counts as unfinished.
     """
     ended_later = Q() if as_of is None else Q(finished_at__gt=as_of)
     tasks = with_ids(Task, {task_id for _, task_id in rows}).filter(Q(state__in=sorted(UNFINISHED)) | ended_later)
     unfinished = set(tasks.values_list("pk", flat=True))
-    return [key for key, task_id in rows if task_id not in unfinished]
+    return [row_id for row_id, task_id in rows if task_id not in unfinished]
 
 
-def delete_rows(tx: Tx, table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> int:
-    return tx.execute(*delete_statement(table, key, keys, where))
+def delete_rows(tx: Tx, table: str, id_column: str, row_ids: Sequence[Any], where: str = ANY_ROW) -> int:
+    return tx.execute(*delete_statement(table, id_column, row_ids, where))
 
 
-def delete_statement(table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> Query:
-    return f"DELETE FROM {table} WHERE {key} IN ({dialect.placeholders(keys)}) AND {where}", sorted(keys)
+def delete_statement(table: str, id_column: str, row_ids: Sequence[Any], where: str = ANY_ROW) -> Query:
+    return f"DELETE FROM {table} WHERE {id_column} IN ({dialect.placeholders(row_ids)}) AND {where}", sorted(row_ids)

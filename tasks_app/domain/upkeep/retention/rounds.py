@@ -1,4 +1,7 @@
-"""Runs retention for all kinds."""
+"""Runs retention in rounds. A round deletes the expired rows of every kind, and skips what earlier rounds have read.
+
+`progress.py` explains when the skipped rows are revisited.
+"""
 
 import time
 from collections.abc import Callable, Iterator
@@ -7,15 +10,14 @@ from typing import Final
 
 from tasks_app import ids
 from tasks_app.domain.upkeep.retention.batches import Batch, run
-from tasks_app.domain.upkeep.retention.kind import Kind, cutoff_of
-from tasks_app.domain.upkeep.retention.pacing import (
-    pause_seconds,
-)
+from tasks_app.domain.upkeep.retention.kind import Kind, Scan, cutoff_of
+from tasks_app.domain.upkeep.retention.pacing import pause_seconds
 from tasks_app.domain.upkeep.retention.progress import LEASE_SECONDS, Lease, Progress
 from tasks_app.domain.upkeep.retention.registry import kinds
 from tasks_app.instants import US_PER_SECOND
 
-# A round starts this much before the last one's cutoff, because a task ends later than the time in its id.
+# A round starts this much before the last one's cutoff. A task that was created a minute before that cutoff and ran for
+# two minutes had not expired yet, and would otherwise have to wait for a revisit.
 OVERLAP_US: Final = 600 * US_PER_SECOND
 
 
@@ -24,25 +26,26 @@ class Retention:
 
     def __init__(self, sleep: Callable[[float], object] = time.sleep, *, lease_seconds: float = LEASE_SECONDS) -> None:
         self._sleep = sleep
-        self._batches: Iterator[Batch] | None = None
+        self._current_round: Iterator[Batch] | None = None
         self._lease = Lease(lease_seconds)
 
     def step(self) -> bool:
-        """Runs one batch and its pause. Returns False at the end of a round. A failure also ends the round."""
-        batches = self._batches or self._round()
-        self._batches = None
+        """Runs one batch and its pause. Returns False at the end of a round."""
+        batches = self._current_round or self._new_round()
+        self._current_round = None  # If the batch raises, the next step begins a new round.
         batch = next(batches, None)
         if batch is None:
             return False
-        self._batches = batches
+        self._current_round = batches
         self._sleep(pause_seconds(batch.seconds))
         return True
 
-    def _round(self) -> Iterator[Batch]:
+    def _new_round(self) -> Iterator[Batch]:
+        """Yields the batches of all kinds, for as long as this process has the lease."""
         progress = self._lease.take()
         if progress is None:  # Another process runs retention.
             return
-        if progress.is_revisit_due():  # A revisit starts over, to read the rows that had to stay.
+        if progress.is_revisit_due():
             progress.begin_revisit()
         for kind in kinds():
             for batch in resume(kind, progress):
@@ -53,22 +56,33 @@ class Retention:
 
 
 def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator[Batch]:
-    """Like `run`, but skips what `progress` says is done for a kind that `resumes` or `scans_table`, and updates it."""
-    name = kind.name
-    if kind.scans_table:
-        if name not in progress.starts:  # The entry only marks the scan as done. The next revisit removes it.
+    """Yields the batches of a kind, without the rows that `progress` lets it skip, and updates `progress`."""
+    match kind.scan:
+        case Scan.FROM_START:
             yield from run(kind, dry_run=dry_run)
-            progress.starts[name] = kind.start_after
-        return
-    if not kind.resumes:
-        yield from run(kind, dry_run=dry_run)
-        return
-    cutoff, final_until = cutoff_of(kind.days()), progress.final.get(name, kind.start_after)
-    start = max(final_until, progress.starts.get(name, kind.start_after))
-    is_final = start == final_until  # whether no row before the current position can ever expire
-    for batch in run(replace(kind, start_after=start), cutoff=cutoff, dry_run=dry_run):
-        is_final = is_final and batch.is_final
-        if is_final:
-            progress.final[name] = batch.after or ids.id_floor(max(0, cutoff))
-        progress.starts[name] = batch.after or ids.id_floor(max(0, cutoff - OVERLAP_US))
+        case Scan.FROM_LAST_ROUND:
+            yield from _continue_last_round(kind, progress, dry_run=dry_run)
+        case Scan.ONCE_PER_REVISIT:
+            if not progress.was_scanned(kind.name):
+                yield from run(kind, dry_run=dry_run)
+                progress.mark_scanned(kind.name)
+
+
+def _continue_last_round(kind: Kind, progress: Progress, *, dry_run: bool) -> Iterator[Batch]:
+    """Yields the batches that follow the kind's positions in `progress`, and advances those."""
+    cutoff = cutoff_of(kind.days())
+    revisit_after = progress.revisit_after.get(kind.name, kind.start_after)
+    start_after = max(revisit_after, progress.continue_after.get(kind.name, kind.start_after))
+    # `revisit_after` must never pass a row that may still expire, and any of the rows that this round skips may.
+    has_passed_waiting_rows = start_after != revisit_after
+    for batch in run(replace(kind, start_after=start_after), cutoff=cutoff, dry_run=dry_run):
+        has_passed_waiting_rows = has_passed_waiting_rows or batch.needs_revisit
+        # The last batch has no `continue_after`. It has read every row up to the cutoff.
+        if not has_passed_waiting_rows:
+            progress.revisit_after[kind.name] = batch.continue_after or _first_id_at(cutoff)
+        progress.continue_after[kind.name] = batch.continue_after or _first_id_at(cutoff - OVERLAP_US)
         yield batch
+
+
+def _first_id_at(at_us: int) -> str:
+    return ids.id_floor(max(0, at_us))

@@ -1,31 +1,21 @@
-"""Decides what `ORBIT_RETAIN_SUCCEEDED` covers: tasks that succeeded without an operator, and generated keys.
+"""Decides how long succeeded tasks are kept, which is usually shorter than other tasks, and notes which are gone.
 
-Retention deletes these rows sooner than others. "The period" is that setting's number of days, and "the other periods"
-are those of the other `ORBIT_RETAIN_…` settings. A *generated key* is an idempotency key that the SDK made up, because
-the caller gave none. See docs/internals/decisions/retention.md.
-
-A principal is the credential of a caller. `settings.ORBIT.given` names the settings that were set explicitly.
+`succeeded_tasks.py` and `generated_keys.py` do the deleting.
 """
-
-from typing import Final
 
 from django.conf import settings
 
 from tasks_app.limits import SUCCEEDED_DAYS
-from tasks_app.models import ActorKind, Operation, ShortHistory
-
-# What users of the admin site and commands submit is kept like their other actions.
-SUBMISSION_ACTORS: Final = (ActorKind.CREDENTIAL, ActorKind.SYSTEM)
-SUBMISSION_ACTIONS: Final = (Operation.TASK_SUBMIT, Operation.PLAN_FIRE, "task.superseded")
+from tasks_app.models import ShortHistory
 
 
 def succeeded_days() -> int | None:
-    """The period, or None if succeeded tasks are kept like all others."""
+    """Returns how long succeeded tasks are kept, or None if they are kept like all others."""
     config = settings.ORBIT
     if config.retain_succeeded_days is not None:
         return int(config.retain_succeeded_days)
     # The shorter default applies only if the operator chose no period for tasks. It also does not apply to a database
-    # from before this setting, which `needs_setting` marks.
+    # from before ORBIT_RETAIN_SUCCEEDED, which `needs_setting` marks.
     if is_configured("retain_tasks_days") or ShortHistory.objects.filter(needs_setting=True).exists():
         return None
     # Logs can be read only through their task, so a task is kept at least as long as its logs.
@@ -33,18 +23,19 @@ def succeeded_days() -> int | None:
 
 
 def generated_key_days() -> int | None:
-    """The period of generated keys, or None if they are kept like all others."""
+    """Returns how long the idempotency keys that the SDK generated are kept, or None if as long as all others."""
     return None if is_configured("retain_receipts_days") else succeeded_days()
 
 
-def is_configured(*attributes: str) -> bool:
-    return any(attribute in settings.ORBIT.given for attribute in attributes)
+def is_configured(*setting_names: str) -> bool:
+    """Whether the operator has set any of these settings explicitly."""
+    return any(name in settings.ORBIT.given for name in setting_names)
 
 
 def deleted_until() -> str:
-    """The highest id of a task that was deleted under the period, or whose generated key was.
+    """Returns the highest ID of a succeeded task that was deleted early, or whose generated key was.
 
-    Up to this id, recovery does not take a missing task for a lost one, even if the period has changed since.
+    Up to this ID, recovery does not take a missing task for a lost one, even if the period has changed since.
     """
     return ShortHistory.objects.values_list("deleted_until", flat=True).first() or ""
 

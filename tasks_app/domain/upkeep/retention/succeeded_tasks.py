@@ -1,4 +1,4 @@
-"""Finds and deletes succeeded tasks."""
+"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries."""
 
 from collections.abc import Collection, Sequence
 
@@ -6,95 +6,98 @@ from django.conf import settings
 from django.db.models import Q, QuerySet
 
 from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tasks.queries.replay_order import in_batches
 from tasks_app.domain.upkeep.retention import queries, short_history
-from tasks_app.domain.upkeep.retention.kind import US_PER_DAY, Found
+from tasks_app.domain.upkeep.retention.kind import US_PER_DAY, Found, assumed_now
 from tasks_app.domain.upkeep.retention.old_tasks import delete_locked_tasks
 from tasks_app.domain.upkeep.retention.pacing import ROWS_MAX
 from tasks_app.domain.upkeep.retention.queries import delete_statement
+from tasks_app.domain.upkeep.retention.submission_audit import SUBMISSION_ACTIONS, SUBMISSION_ACTORS
 from tasks_app.models import AuditEntry, Event, Operation, Task, Webhook
 from tasks_app.states import TaskState
 
 
 def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the succeeded tasks that `short_history` covers, except those old enough for `find_tasks`."""
-    if (days := short_history.succeeded_days()) is None:
-        return Found([], None)
-    tasks_cutoff = cutoff - (settings.ORBIT.retain_tasks_days - days) * US_PER_DAY
-    rows, last = queries.oldest_rows(
-        tx, "orbit_task", "task_id", "state, finished_at, parent_task_id", after, cutoff, size
-    )
-    parents = {
+    """Finds the tasks that succeeded before the cutoff, needed no attention, and are no longer needed."""
+    days = short_history.succeeded_days()
+    if days is None:
+        return Found([], continue_after=None)
+    # Tasks that ended even earlier are left to `find_tasks`.
+    tasks_cutoff = assumed_now(cutoff, days) - settings.ORBIT.retain_tasks_days * US_PER_DAY
+    columns = "state, finished_at, parent_task_id"
+    rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
+    parent_by_task = {
         task_id: parent_id
         for task_id, state, finished_at, parent_id in rows
         if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
     }
-    for task_id in _needed_attention(parents):  # These were UNKNOWN or an operator acted, so they stay longer.
-        del parents[task_id]
-    needed = still_needed(tx, parents, cutoff)  # by a parent, a child or a webhook
-    have_ended = all(finished_at is not None and finished_at < cutoff for _, _, finished_at, _ in rows)
-    return Found(sorted(parents.keys() - needed), last, is_final=have_ended and not needed)
+    for task_id in _needed_attention(parent_by_task):
+        del parent_by_task[task_id]
+    needed = _still_needed(tx, parent_by_task, cutoff)
+    may_expire_later = any(finished_at is None or finished_at >= cutoff for _, _, finished_at, _ in rows)
+    return Found(sorted(parent_by_task.keys() - needed), continue_after, needs_revisit=may_expire_later or bool(needed))
 
 
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Like `find_succeeded`, for `is_behind`.
+    """Finds the succeeded tasks that show that retention is behind.
 
-    Starts after the newest deleted one. Before it lie weeks of failures, and tasks that had a reason to stay.
+    It starts after the newest one that was deleted. Before that lie weeks of failures, which would use up the reads.
     """
     return find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
+    """Deletes the tasks with their history. It skips tasks that another transaction has locked."""
     tags_by_task = dict(with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", "tags"))
-    locked = list(tags_by_task)
-    if not locked:
+    locked_ids = list(tags_by_task)
+    if not locked_ids:
         return 0
-    event_ids, audit_ids = _history_ids(tx, locked)
-    history = [delete_statement("orbit_event", "event_id", keys) for keys in in_batches(event_ids, ROWS_MAX)]
-    history += [delete_statement("orbit_audit_entry", "audit_id", keys) for keys in in_batches(audit_ids, ROWS_MAX)]
-    deleted = delete_locked_tasks(tx, tags_by_task, history)
-    short_history.note_deleted(max(locked))  # This comes last, because relays wait for the row that it locks.
+    deleted = delete_locked_tasks(tx, tags_by_task, run_first=_delete_history_statements(tx, locked_ids))
+    short_history.note_deleted(max(locked_ids))  # This comes last, because relays wait for the row that it locks.
     return deleted
 
 
 def _needed_attention(task_ids: Collection[str]) -> set[str]:
-    """Those of the succeeded tasks that get the other periods, because they were UNKNOWN or an operator acted."""
+    """Returns the tasks that were once UNKNOWN, or on which an operator acted. They stay as long as other tasks."""
     if not task_ids:
         return set()
-    routine = Q(
-        actor_kind__in=short_history.SUBMISSION_ACTORS,
-        action__in=[*short_history.SUBMISSION_ACTIONS, Operation.TASK_SIGNAL],
-    )
+    routine = Q(actor_kind__in=SUBMISSION_ACTORS, action__in=[*SUBMISSION_ACTIONS, Operation.TASK_SIGNAL])
     handled = _audit_entries(task_ids).exclude(routine).values_list("object_id", flat=True)
     were_unknown = _events(task_ids).filter(state=TaskState.UNKNOWN).values_list("task_id", flat=True)
     return {*handled, *were_unknown}
 
 
-def still_needed(tx: Tx, parents: dict[str, str | None], cutoff: int) -> set[str]:
-    """Those of the succeeded tasks that must stay for now. `parents` maps the id of each to that of its parent."""
-    if not parents:
+def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) -> set[str]:
+    """Returns the tasks that must stay for now, because of a parent, a child or a webhook."""
+    if not parent_by_task:
         return set()
-    return {*_needed_by_relatives(tx, parents, cutoff), *_needed_by_webhooks(parents)}
+    return {
+        *_needed_by_parents(parent_by_task, cutoff),
+        *_needed_by_children(tx, parent_by_task, cutoff),
+        *_needed_by_webhooks(parent_by_task),
+    }
 
 
-def _needed_by_relatives(tx: Tx, parents: dict[str, str | None], cutoff: int) -> list[str]:
-    """Returns the tasks with a parent or a child that has not succeeded before the cutoff.
+def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> list[str]:
+    """Returns the tasks whose parent has not succeeded before the cutoff. It may read their results again."""
+    parents = with_ids(Task, set(parent_by_task.values()) - {None})
+    staying = set(parents.exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff).values_list("pk", flat=True))
+    return [task_id for task_id, parent_id in parent_by_task.items() if parent_id in staying]
 
-    Parents and children go together: a parent may read results again, and children are canceled through it.
-    """
-    others = with_ids(Task, set(parents.values()) - {None}).exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff)
-    parents_that_stay = set(others.values_list("pk", flat=True))
+
+def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[str]:
+    """Returns the tasks with a child that has not succeeded before the cutoff. A cancel reaches it through them."""
     # `children_sql` joins the links between parents and children, as `c`, with the children, as `t`.
-    with_other_children = tx.rows(
+    rows = tx.rows(
         f"SELECT DISTINCT c.parent_id FROM {children_sql(tx)}"
-        f" WHERE c.parent_id IN ({dialect.placeholders(parents)}) AND (t.state <> 'SUCCEEDED' OR t.finished_at >= %s)",
-        [*parents, cutoff],
+        f" WHERE c.parent_id IN ({dialect.placeholders(task_ids)}) AND (t.state <> 'SUCCEEDED' OR t.finished_at >= %s)",
+        [*task_ids, cutoff],
     )
-    children = [task_id for task_id, parent_id in parents.items() if parent_id in parents_that_stay]
-    return [*children, *(task_id for (task_id,) in with_other_children)]
+    return [task_id for (task_id,) in rows]
 
 
 def _needed_by_webhooks(task_ids: Collection[str]) -> list[str]:
@@ -116,26 +119,26 @@ def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
     )
 
 
-def _history_ids(tx: Tx, task_ids: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The ids of the events and of the audit entries that are deleted with these tasks."""
-    of_tasks, force_index = f"IN ({dialect.placeholders(task_ids)})", tx.dialect.force_index
+def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
+    """Returns the statements that delete the tasks' events, and the audit entries of their submissions."""
+    of_tasks = f"IN ({dialect.placeholders(task_ids)})"
+    events_by_task = f"orbit_event{tx.dialect.force_index('event_of_task')}"
+    entries_by_object = f"orbit_audit_entry{tx.dialect.force_index('audit_of_object')}"
     events, entries = tx.queries(
-        (f"SELECT event_id FROM orbit_event{force_index('event_of_task')} WHERE task_id {of_tasks}", task_ids),
-        (
-            f"SELECT audit_id, action FROM orbit_audit_entry{force_index('audit_of_object')}"
-            f" WHERE object_id {of_tasks}",
-            task_ids,
-        ),
+        (f"SELECT event_id FROM {events_by_task} WHERE task_id {of_tasks}", task_ids),
+        (f"SELECT audit_id, action FROM {entries_by_object} WHERE object_id {of_tasks}", task_ids),
     )
-    event_ids = [event_id for (event_id,) in events]
-    audit_ids = [audit_id for audit_id, action in entries if action in short_history.SUBMISSION_ACTIONS]
-    # A period that the operator has set for events or audit entries takes precedence, so those rows stay.
-    keeps_audit = short_history.is_configured("retain_audit_days", "retain_submission_audit_days")
-    if short_history.is_configured("retain_events_days"):
-        event_ids = []
-    if keeps_audit:
-        audit_ids = []
-    return event_ids, audit_ids
+    statements = []
+    # A period that the operator has set for events or audit entries takes precedence, so those rows then stay.
+    if not short_history.is_configured("retain_events_days"):
+        event_ids = [event_id for (event_id,) in events]
+        for row_ids in in_batches(event_ids, ROWS_MAX):
+            statements.append(delete_statement("orbit_event", "event_id", row_ids))
+    if not short_history.is_configured("retain_audit_days", "retain_submission_audit_days"):
+        audit_ids = [audit_id for audit_id, action in entries if action in SUBMISSION_ACTIONS]
+        for row_ids in in_batches(audit_ids, ROWS_MAX):
+            statements.append(delete_statement("orbit_audit_entry", "audit_id", row_ids))
+    return statements
 
 
 def _events(task_ids: Collection[str]) -> QuerySet[Event]:

@@ -1,4 +1,4 @@
-"""Decides which expired child tasks `retention.py` must keep, because a replay of their workflow would read them.
+"""Decides which expired child tasks retention must keep, because a replay of their workflow would read them.
 
 A workflow is a task that has recorded steps or signals. *Expired* here means past the retention period, and does not
 refer to the state EXPIRED.

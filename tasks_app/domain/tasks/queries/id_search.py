@@ -1,30 +1,33 @@
-"""Finds the IDs of matching tasks within a time limit."""
+"""Finds the IDs of the tasks that match a filter, in order and within a time limit.
+
+A search scans an index that has the order of task IDs, and checks each task. It scans in chunks, so that a filter that
+matches nothing never reads millions of rows in one statement. If another index narrows the filter to few tasks, it
+reads all of those instead, and the database sorts them.
+"""
 
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.queries.task_filters import (
-    Conditions,
-    TaskFilter,
-    all_of,
-)
+from tasks_app.domain.tasks.queries.task_filters import Conditions, IndexRange, TaskFilter, all_of
 from tasks_app.domain.tasks.records import tags
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import LIST_SCAN_ROWS, LIST_SECONDS_MAX
 from tasks_app.shared.tag_index import ids_query
 from tasks_app.states import TaskState
 
-_ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an id is random
+_ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an ID is random
 
 
 class Order(NamedTuple):
     """The SQL that scans task IDs in one direction."""
 
     keyword: str  # for ORDER BY
-    beyond: str  # the comparison for IDs that come after a given one
-    within: str  # the comparison for IDs up to and including a given one
+    after: str  # the operator for the IDs that come after a given one
+    up_to: str  # the operator for the IDs up to and including a given one
     last_digit: str  # the hex digit that comes last
 
 
@@ -32,89 +35,148 @@ NEWEST_FIRST: Final = Order("DESC", "<", ">=", "0")
 OLDEST_FIRST: Final = Order("ASC", ">", "<=", "f")
 
 
-def through_tag(tx: Tx, plan: Conditions, namespace_id: str, wanted: TaskFilter) -> Conditions:
-    """Returns a plan that scans the tag's rows `g` and looks up each task, or `plan` itself if no tag is wanted."""
-    if wanted.tag is None:
-        return plan
-    states = [TaskState.FAILED] if wanted.dead else wanted.states
-    return Conditions(
-        scan=[(f"g.task_id {comparison} %s", [bound]) for comparison, bound in plan.id_range],
-        rest=[tags.index_of(tx).task_matches(all_of(plan.scan + plan.rest))],
-        tag_seeks=tags.seeks(namespace_id, wanted.tag, states, plan.handler_refs),
-    )
-
-
 def find_ids(
-    tx: Tx, plan: Conditions, order: Order, *, start: str | None, count: int, is_scoped: bool
+    tx: Tx,
+    principal: Principal,
+    wanted: TaskFilter,
+    conditions: Conditions,
+    order: Order,
+    *,
+    limit: int,
+    after: str | None,
 ) -> tuple[list[str], str | None]:
-    """Returns up to `count` ids that come after `start`, and the id at which the search stopped if it timed out.
-
-    If `plan.index` matches few rows, all of them are read. Otherwise `plan.scan_index` is scanned in chunks, so that a
-    filter that matches nothing never reads millions of rows in one statement. The longer that scan gets, the more rows
-    count as few, so that a search for a long backlog does not read the whole history.
-    """
-    id_column = "g.task_id" if plan.tag_seeks else "t.task_id"
-    source = plan.tag_seeks or plan.scan_index
-    beyond = f"{id_column} {order.beyond} %s"
-    scan = plan.scan if start is None else [*plan.scan, (beyond, [start])]
-    found: list[str] = []
-    ends_at = time.monotonic() + LIST_SECONDS_MAX
-    scanned = 0
-    few_rows = LIST_SCAN_ROWS
-    while True:
-        # The other index is tried at the start, and again whenever the scan has roughly doubled in length.
-        if plan.indexed and 2 * scanned + LIST_SCAN_ROWS >= few_rows:
-            if _has_at_most(tx, plan, few_rows):
-                return found + _ids(tx, plan.index, scan + plan.rest, order, count - len(found)), None
-            few_rows *= 2
-
-        # Usually all rows of a tag's seeks match, so their first chunk is only as long as the page.
-        chunk_size = min(count, LIST_SCAN_ROWS) if plan.tag_seeks and not scanned else LIST_SCAN_ROWS
-        # Without further conditions, every scanned row matches, so the scan needs no bound.
-        chunk_end = _chunk_end(tx, source, scan, order, chunk_size, is_scoped=is_scoped) if plan.rest else None
-        chunk = scan if chunk_end is None else [*scan, (f"{id_column} {order.within} %s", [chunk_end])]
-        found += _ids(tx, source, chunk + plan.rest, order, count - len(found))
-        if chunk_end is None or len(found) == count:
-            return found, None
-        if time.monotonic() >= ends_at:
-            return found, chunk_end
-        scan = [*plan.scan, (beyond, [chunk_end])]
-        scanned += chunk_size
-
-
-def _chunk_end(
-    tx: Tx, source: str | Sequence[Query], scan: list[Query], order: Order, size: int, *, is_scoped: bool
-) -> str | None:
-    """Returns the ID at which the scan's next `size` rows end, or None if fewer are left."""
-    last_ids = _ids(tx, source, scan, order, 1, offset=size - 1)
-    if not last_ids:
-        return None
-    last_id = last_ids[0]
-    if not is_scoped:
-        return last_id
-    # The ID may become a cursor, which the caller can decode, and it may be that of a task outside the scope. So its
-    # random part is replaced.
-    return last_id[:_ID_TIME_DIGITS].ljust(len(last_id), order.last_digit)
-
-
-def _has_at_most(tx: Tx, plan: Conditions, rows_max: int) -> bool:
-    """Returns whether the plan's `index` matches at most so many rows."""
-    where, params = all_of(plan.indexed)
-    rows = f"SELECT 1 FROM orbit_task t{tx.dialect.force_index(plan.index)} WHERE {where} LIMIT {rows_max + 1}"
-    return bool(tx.rows(f"SELECT COUNT(*) FROM ({rows}) few", params)[0][0] <= rows_max)
-
-
-def _ids(
-    tx: Tx, source: str | Sequence[Query], conditions: list[Query], order: Order, count: int, *, offset: int = 0
-) -> list[str]:
-    """Returns ids in order, from an index of the tasks or from a tag's seeks.
-
-    Without the index hint, the optimizers scan a whole namespace for a short range.
-    """
-    if isinstance(source, str):
-        where, params = all_of(conditions)
-        sql = f"SELECT t.task_id FROM orbit_task t{tx.dialect.force_index(source)} WHERE {where}"
-        rows = tx.rows(f"{sql} ORDER BY t.task_id {order.keyword} LIMIT {count} OFFSET {offset}", params)
+    """Returns up to `limit` IDs that follow `after` in the order, and the ID to continue after, or None at the end."""
+    if wanted.tag is None:
+        scan = _scan_of_tasks(conditions)
     else:
-        rows = tx.rows(*ids_query(source, conditions, order.keyword, count, offset=offset))
-    return [task_id for (task_id,) in rows]
+        scan = _scan_of_tag(tx, principal.namespace_id, wanted.tag, wanted, conditions)
+    search = _Search(tx, scan, order, masks_ids=principal.queue_scope is not None)
+    task_ids, timed_out_at = search.run(after, count=limit + 1)  # The extra ID shows whether there are more.
+    if len(task_ids) > limit:
+        return task_ids[:limit], task_ids[limit - 1]
+    return task_ids, timed_out_at
+
+
+@dataclass(frozen=True, slots=True)
+class _TaskIndex:
+    """An index of the tasks `t`."""
+
+    name: str
+    id_column = "t.task_id"
+
+    def query(self, tx: Tx, conditions: list[Query], order: Order, count: int, offset: int) -> Query:
+        where, params = all_of(conditions)
+        # Without the hint, the optimizers scan a whole namespace for a short range.
+        sql = f"SELECT t.task_id FROM orbit_task t{tx.dialect.force_index(self.name)} WHERE {where}"
+        return f"{sql} ORDER BY t.task_id {order.keyword} LIMIT {count} OFFSET {offset}", params
+
+
+@dataclass(frozen=True, slots=True)
+class _TagIndex:
+    """The ranges of the tag index that contain the wanted tasks. In SQL, its rows are `g`."""
+
+    ranges: Sequence[Query]
+    id_column = "g.task_id"
+
+    def query(self, tx: Tx, conditions: list[Query], order: Order, count: int, offset: int) -> Query:
+        return ids_query(self.ranges, conditions, order.keyword, count, offset=offset)
+
+
+@dataclass(frozen=True, slots=True)
+class _Scan:
+    """What a search reads."""
+
+    index: _TaskIndex | _TagIndex
+    served_by_index: list[Query]
+    checked_per_row: list[Query]
+    alternative: IndexRange | None  # is read instead if it has few tasks
+
+
+def _scan_of_tasks(conditions: Conditions) -> _Scan:
+    index, served_by_index = conditions.ordered_range
+    return _Scan(_TaskIndex(index), served_by_index, conditions.checked_per_task, conditions.selective_range)
+
+
+def _scan_of_tag(tx: Tx, namespace_id: str, tag: str, wanted: TaskFilter, conditions: Conditions) -> _Scan:
+    """Returns a scan of the tag's rows, which looks up the task of each row to check the filter."""
+    states = [TaskState.FAILED] if wanted.dead else wanted.states
+    index = _TagIndex(tags.seeks(namespace_id, tag, states, conditions.handler_refs))
+    task_matches = tags.index_of(tx).task_matches(all_of(conditions.combined()))
+    return _Scan(index, conditions.id_conditions(index.id_column), [task_matches], alternative=None)
+
+
+@dataclass(frozen=True, slots=True)
+class _Search:
+    """Runs a scan, one chunk at a time."""
+
+    tx: Tx
+    scan: _Scan
+    order: Order
+    masks_ids: bool  # whether the scan passes tasks whose IDs the caller must not learn
+
+    def run(self, after: str | None, *, count: int) -> tuple[list[str], str | None]:
+        """Returns up to `count` matching IDs. If the time runs out, it also returns the ID at which it stopped."""
+        deadline = time.monotonic() + LIST_SECONDS_MAX
+        alternative = self.scan.alternative
+        found: list[str] = []
+        scanned_rows = alternative_rows_max = 0
+        while True:
+            unscanned = self._conditions_after(after)
+            # The alternative is considered before the first chunk, and again after 1, 2, 4, 8, ... chunks, each time
+            # with twice the limit. A backlog of 20,000 tasks is thus found without scanning a history of millions.
+            if alternative is not None and scanned_rows >= alternative_rows_max:
+                alternative_rows_max = max(LIST_SCAN_ROWS, 2 * scanned_rows)
+                if self._has_at_most(alternative, alternative_rows_max):
+                    return found + self._matches(
+                        _TaskIndex(alternative.index_name), unscanned, count - len(found)
+                    ), None
+
+            chunk_rows = LIST_SCAN_ROWS
+            if scanned_rows == 0 and isinstance(self.scan.index, _TagIndex):
+                chunk_rows = min(count, LIST_SCAN_ROWS)  # Usually all rows in a tag's ranges match.
+            chunk_end = self._end_of_chunk(unscanned, chunk_rows)
+            found += self._matches(self.scan.index, unscanned + self._conditions_up_to(chunk_end), count - len(found))
+            if chunk_end is None or len(found) == count:
+                return found, None
+            if time.monotonic() >= deadline:
+                return found, chunk_end
+            after = chunk_end
+            scanned_rows += chunk_rows
+
+    def _conditions_after(self, task_id: str | None) -> list[Query]:
+        """Returns the conditions for the part of the scan that follows the ID, or for all of it."""
+        if task_id is None:
+            return self.scan.served_by_index
+        return [*self.scan.served_by_index, (f"{self.scan.index.id_column} {self.order.after} %s", [task_id])]
+
+    def _conditions_up_to(self, task_id: str | None) -> list[Query]:
+        if task_id is None:
+            return []
+        return [(f"{self.scan.index.id_column} {self.order.up_to} %s", [task_id])]
+
+    def _end_of_chunk(self, unscanned: list[Query], chunk_rows: int) -> str | None:
+        """Returns the ID at which the next chunk ends, or None if it can be the whole rest of the scan."""
+        if not self.scan.checked_per_row:  # Every row matches, so the query's LIMIT is enough of a bound.
+            return None
+        last_ids = self._ids(self.scan.index, unscanned, count=1, offset=chunk_rows - 1)
+        if not last_ids:
+            return None
+        last_id = last_ids[0]
+        if not self.masks_ids:
+            return last_id
+        # The ID may become a cursor, which the caller can decode. It may belong to a task in a queue that the caller's
+        # credential may not use, so its random part is replaced.
+        return last_id[:_ID_TIME_DIGITS].ljust(len(last_id), self.order.last_digit)
+
+    def _matches(self, index: _TaskIndex | _TagIndex, in_range: list[Query], count: int) -> list[str]:
+        return self._ids(index, in_range + self.scan.checked_per_row, count=count)
+
+    def _ids(self, index: _TaskIndex | _TagIndex, conditions: list[Query], *, count: int, offset: int = 0) -> list[str]:
+        query = index.query(self.tx, conditions, self.order, count, offset)
+        return [task_id for (task_id,) in self.tx.rows(*query)]
+
+    def _has_at_most(self, tasks: IndexRange, rows_max: int) -> bool:
+        where, params = all_of(tasks.conditions)
+        hint = self.tx.dialect.force_index(tasks.index_name)
+        rows = f"SELECT 1 FROM orbit_task t{hint} WHERE {where} LIMIT {rows_max + 1}"
+        return bool(self.tx.rows(f"SELECT COUNT(*) FROM ({rows}) few", params)[0][0] <= rows_max)

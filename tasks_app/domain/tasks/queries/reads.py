@@ -1,11 +1,14 @@
-"""Reads tasks by ID. Takes no locks."""
+"""Reads tasks by ID, without locks. `task_lists.py` finds them by a filter.
+
+A task is looked up by ID and namespace together, so another tenant's ID costs the same as one that was never issued.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from tasks_app.databases.dialect import placeholders
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.tasks.queries.task_filters import in_condition
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
 from tasks_app.rules.restores import token_after_ending
@@ -17,7 +20,7 @@ from tasks_app.states import TaskState
 
 @dataclass(slots=True)
 class TaskView:
-    """A task as it is shown. `payload`, `result` and `error` are JSON text; a summary lacks the first two."""
+    """A task as it is shown. `payload`, `result` and `error` are JSON text."""
 
     task_id: str
     queue_id: str
@@ -99,7 +102,7 @@ def _view_of_row(row: Sequence[Any]) -> TaskView:
 
 
 def get(principal: Principal, task_id: str) -> TaskView:
-    """Returns a task. Raises NotFound, or PermissionDenied if its queue is outside the credential's scope."""
+    """Returns a task. Raises NotFound, or PermissionDenied if the credential may not use its queue."""
     task = find(principal, task_id)
     if task is None:
         raise NotFound(NO_SUCH_TASK)
@@ -108,7 +111,7 @@ def get(principal: Principal, task_id: str) -> TaskView:
 
 
 def find(principal: Principal, task_id: str) -> TaskView | None:
-    """Returns the task, or None if it was pruned. The caller must have checked the scope."""
+    """Returns the task, or None if it was pruned. The caller must have checked the right to see it."""
     sql = f"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
     with reading() as tx:
         row = tx.row(sql, [task_id, principal.namespace_id])
@@ -116,14 +119,16 @@ def find(principal: Principal, task_id: str) -> TaskView | None:
 
 
 def summaries(task_ids: Sequence[str], *, with_results: bool = False) -> list[TaskView]:
-    """Returns the tasks that still exist, in the given order. The caller must have checked the namespace and scope."""
+    """Returns the tasks that still exist, in the given order, without their payloads.
+
+    The caller must have checked the right to see them.
+    """
     if not task_ids:
         return []
-    where, params = in_condition("t.task_id", task_ids)
     columns = _COLUMNS.format(payload="NULL", result="t.result" if with_results else "NULL")
     with reading() as tx:
         tasks = f"orbit_task t{tx.dialect.force_primary_key()}{_JOINS}"
-        rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE {where}", params)
+        rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE t.task_id IN ({placeholders(task_ids)})", task_ids)
     views = {view.task_id: view for view in map(_view_of_row, rows)}
     return [views[task_id] for task_id in task_ids if task_id in views]
 

@@ -1,8 +1,8 @@
-"""Turns a filter of tasks into SQL conditions."""
+"""Turns a filter of tasks into SQL conditions on the task `t`, and chooses the indexes that can serve them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases import dialect
@@ -30,103 +30,141 @@ class TaskFilter:
     with_results: bool = False  # only with `parent_task_id`
     fairness_key: str | None = None
     tag: str | None = None
-    in_sequence: str | None = None  # only for `page`, which then has the order of the sequence
+    in_sequence: str | None = None  # only for `task_lists.page`, which then has the order of the sequence
+
+
+class IndexRange(NamedTuple):
+    """The tasks that an index finds by these conditions."""
+
+    index_name: str
+    conditions: list[Query]
 
 
 @dataclass(slots=True)
 class Conditions:
-    """The conditions of a filter, grouped by the index that serves them.
+    """A filter as SQL. A task matches if it is in `ordered_range` and meets `checked_per_task`.
 
-    `find_ids` has two ways to find the matches. It can scan `scan_index`, which has the order of the page, and check
-    `rest` on each task. If `index` matches only few tasks, it reads all of those instead, and sorts them.
+    No index serves every filter in the order of task IDs. For a queue's READY tasks, for example, `ordered_range` is
+    the whole namespace, and `selective_range` has only those tasks, but in another order. `id_search.py` chooses one.
     """
 
-    scan: list[Query]  # served by `scan_index`, in the order of ids
-    scan_index: str = "task_in_namespace"
-    rest: list[Query] = field(default_factory=list)  # all conditions that `scan_index` does not serve
-    indexed: list[Query] = field(default_factory=list)  # those of `rest` that `index` serves, in another order
-    index: str = "task_in_state"
+    ordered_range: IndexRange
+    checked_per_task: list[Query] = field(default_factory=list)
+    selective_range: IndexRange | None = None
+    # A search by tag needs these two separately, because the tag's index has the same columns.
     handler_refs: Sequence[int] = ()
-    id_range: list[tuple[str, str]] = field(default_factory=list)  # the comparisons of `scan` with a task ID
-    tag_seeks: Sequence[Query] = ()  # If set, their rows `g` are scanned instead of `scan_index`.
+    id_bounds: list[tuple[str, str]] = field(default_factory=list)  # each an operator and a task ID
+
+    def select_by(self, index: str, conditions: list[Query]) -> None:
+        """Adds conditions that `index` serves, and makes them the `selective_range` instead of any earlier ones."""
+        self.selective_range = IndexRange(index, conditions)
+        self.checked_per_task += conditions
+
+    def id_conditions(self, column: str) -> list[Query]:
+        return [(f"{column} {operator} %s", [task_id]) for operator, task_id in self.id_bounds]
+
+    def combined(self) -> list[Query]:
+        return [*self.ordered_range.conditions, *self.checked_per_task]
 
 
 def conditions_of(principal: Principal, wanted: TaskFilter) -> Conditions | None:
-    """Returns the query plan for a filter, or None if nothing can match.
+    """Returns the conditions for a filter, or None if no task can match.
 
-    Only one `index` can be used. A resource key replaces the choice of a fairness key, which replaces that of the queue
-    and state. The replaced conditions stay in `rest`.
+    The caller must add the conditions for the tag, the parent and the sequence.
     """
+    may_use_no_queue = principal.queue_scope is not None and not principal.queue_scope
+    if wanted.queue_id is None and may_use_no_queue:
+        return None
     namespace_id = principal.namespace_id
-    plan = Conditions(scan=[("t.namespace_id = %s", [namespace_id])])
-    if wanted.queue_id is not None:
-        plan.indexed.append(("t.queue_id = %s", [wanted.queue_id]))
-    elif principal.queue_scope is not None:
-        if not principal.queue_scope:
-            return None
-        plan.indexed.append(in_condition("t.queue_id", sorted(principal.queue_scope)))
-    only_unknown = set(wanted.states) == {TaskState.UNKNOWN}
-    # The column `attention` is DEAD or UNKNOWN for those tasks, and has a small index of its own.
-    if wanted.dead or only_unknown:
-        plan.scan_index = "task_needing_attention"
-    if wanted.dead:
-        plan.scan.append(("t.attention = 'DEAD'", []))
-    elif wanted.dead is False:
-        plan.rest.append(("(t.attention IS NULL OR t.attention <> 'DEAD')", []))
-    if only_unknown:
-        plan.scan.append(("t.attention = 'UNKNOWN'", []))
-    elif wanted.states:
-        if not plan.indexed:
-            plan.indexed.append(_in_any_queue(namespace_id, wanted.states))
-        plan.indexed.append(in_condition("t.state", [state.value for state in wanted.states]))
-    plan.rest += plan.indexed
+    conditions = Conditions(_ordered_range(namespace_id, wanted))
+    if wanted.dead is False:
+        conditions.checked_per_task.append(("(t.attention IS NULL OR t.attention <> 'DEAD')", []))
+
+    in_queue_and_state = _queue_and_state_conditions(principal, wanted)
+    if in_queue_and_state:
+        conditions.select_by("task_in_state", in_queue_and_state)
+
     if wanted.priority is not None:
-        plan.rest.append(("t.priority = %s", [wanted.priority]))
+        conditions.checked_per_task.append(("t.priority = %s", [wanted.priority]))
+
     if wanted.handler is not None:
         handlers = Handler.objects.filter(namespace_id=namespace_id, handler=wanted.handler)
         if not handlers:
             return None
-        plan.handler_refs = [handler.pk for handler in handlers]
-        plan.rest.append(in_condition("t.handler_ref", plan.handler_refs))
+        conditions.handler_refs = [handler.pk for handler in handlers]
+        conditions.checked_per_task.append(_in_condition("t.handler_ref", conditions.handler_refs))
+
     if wanted.fairness_key is not None:
-        # The index is sorted by queue, then state, then key. So the query lists the queues and the states, which lets
-        # the database seek the key in each combination.
-        states = [state.value for state in wanted.states or TaskState]
-        queue_ids = _queues_with_fairness_key(principal, wanted, states)
-        if not queue_ids:
+        with_fairness_key = _fairness_key_conditions(principal, wanted)
+        if with_fairness_key is None:
             return None
-        of_key = ("t.fairness_key = %s", [wanted.fairness_key])
-        plan.index = "task_of_fairness_key"
-        plan.indexed = [in_condition("t.queue_id", queue_ids), in_condition("t.state", states), of_key]
-        plan.rest += plan.indexed
+        conditions.select_by("task_of_fairness_key", with_fairness_key)
+
     if wanted.resource_key is not None:
         key = ResourceKey.objects.filter(namespace_id=namespace_id, resource_key=wanted.resource_key).first()
         if key is None:
             return None
-        plan.index, plan.indexed = "task_waiting_for_resource", [("t.resource_ref = %s", [key.pk])]
-        plan.rest += plan.indexed
-    # Ids begin with the acceptance time. The id range narrows the scan, and the column gives the exact bound.
-    if wanted.created_from is not None:
-        plan.id_range.append((">=", ids.id_floor(max(0, wanted.created_from))))
-        plan.rest.append(("t.created_at >= %s", [wanted.created_from]))
-    if wanted.created_to is not None:
-        slack = wanted.created_to + 2 * US_PER_SECOND  # IDs issued in quick succession can be a second ahead
-        plan.id_range.append(("<", ids.id_floor(max(0, slack))))
-        plan.rest.append(("t.created_at < %s", [wanted.created_to]))
-    plan.scan += [(f"t.task_id {comparison} %s", [bound]) for comparison, bound in plan.id_range]
-    return plan
+        conditions.select_by("task_waiting_for_resource", [("t.resource_ref = %s", [key.pk])])
+
+    _add_creation_times(conditions, wanted)
+    return conditions
+
+
+def _ordered_range(namespace_id: str, wanted: TaskFilter) -> IndexRange:
+    """Returns the namespace's tasks, or only its dead letters or UNKNOWN tasks, which have a small index."""
+    in_namespace: Query = ("t.namespace_id = %s", [namespace_id])
+    needing_attention: list[Query] = []
+    if wanted.dead:
+        needing_attention.append(("t.attention = 'DEAD'", []))
+    if _wants_only_unknown(wanted):
+        needing_attention.append(("t.attention = 'UNKNOWN'", []))
+    index = "task_needing_attention" if needing_attention else "task_in_namespace"
+    return IndexRange(index, [in_namespace, *needing_attention])
+
+
+def _wants_only_unknown(wanted: TaskFilter) -> bool:
+    return set(wanted.states) == {TaskState.UNKNOWN}
+
+
+def _queue_and_state_conditions(principal: Principal, wanted: TaskFilter) -> list[Query]:
+    """Returns the conditions for the index `task_in_state`, which is sorted by queue and then by state."""
+    conditions: list[Query] = []
+    if wanted.queue_id is not None:
+        conditions.append(("t.queue_id = %s", [wanted.queue_id]))
+    elif principal.queue_scope is not None:
+        conditions.append(_in_condition("t.queue_id", sorted(principal.queue_scope)))
+    if wanted.states and not _wants_only_unknown(wanted):
+        if not conditions:
+            conditions.append(_in_any_queue(principal.namespace_id, wanted.states))
+        conditions.append(_in_condition("t.state", [state.value for state in wanted.states]))
+    return conditions
 
 
 def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
-    """Returns the condition on the queue that lets an index seek each of the states."""
+    """Returns a condition that names all queues of the namespace, so that the index can seek the states in each."""
     queues_sql = "SELECT queue_id FROM orbit_queue WHERE namespace_id = %s"
     with reading() as tx:
-        # After a join, MariaDB seeks only one state. For several, it would read all tasks of each queue.
+        # With a subquery for the queues, MariaDB can seek only one state. For several, it would read all tasks of each
+        # queue, so it is given the queues' IDs instead.
         needs_list = len(states) > 1 and not tx.dialect.has_correlated_ranges
         rows = tx.rows(queues_sql, [namespace_id]) if needs_list else []
     if rows:
-        return in_condition("t.queue_id", [queue_id for (queue_id,) in rows])
+        return _in_condition("t.queue_id", [queue_id for (queue_id,) in rows])
     return f"t.queue_id IN ({queues_sql})", [namespace_id]
+
+
+def _fairness_key_conditions(principal: Principal, wanted: TaskFilter) -> list[Query] | None:
+    """Returns the conditions for the index `task_of_fairness_key`, or None if no queue has such a task.
+
+    The index is sorted by queue, then state, then key. So the conditions list the queues and the states, which lets the
+    database seek the key in each combination.
+    """
+    states = [state.value for state in wanted.states or TaskState]
+    queue_ids = _queues_with_fairness_key(principal, wanted, states)
+    if not queue_ids:
+        return None
+    has_key = ("t.fairness_key = %s", [wanted.fairness_key])
+    return [_in_condition("t.queue_id", queue_ids), _in_condition("t.state", states), has_key]
 
 
 def _queues_with_fairness_key(principal: Principal, wanted: TaskFilter, states: Sequence[str]) -> list[str]:
@@ -145,7 +183,19 @@ def _queues_with_fairness_key(principal: Principal, wanted: TaskFilter, states: 
     return [queue_id for (queue_id,) in rows if principal.in_scope(queue_id)]
 
 
-def in_condition(column: str, values: Sequence[Any]) -> Query:
+def _add_creation_times(conditions: Conditions, wanted: TaskFilter) -> None:
+    """Adds the bounds on `created_at`. IDs begin with about that time, so bounds on them also shorten the range."""
+    if wanted.created_from is not None:
+        conditions.id_bounds.append((">=", ids.id_floor(max(0, wanted.created_from))))
+        conditions.checked_per_task.append(("t.created_at >= %s", [wanted.created_from]))
+    if wanted.created_to is not None:
+        latest_id_time = wanted.created_to + 2 * US_PER_SECOND  # IDs issued in quick succession can be a second ahead
+        conditions.id_bounds.append(("<", ids.id_floor(max(0, latest_id_time))))
+        conditions.checked_per_task.append(("t.created_at < %s", [wanted.created_to]))
+    conditions.ordered_range.conditions.extend(conditions.id_conditions("t.task_id"))
+
+
+def _in_condition(column: str, values: Sequence[Any]) -> Query:
     return f"{column} IN ({dialect.placeholders(values)})", values
 
 

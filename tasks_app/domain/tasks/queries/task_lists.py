@@ -1,13 +1,7 @@
-"""Reads tasks: one by id, or a page of a filtered list. Takes no locks.
+"""Reads a page of a filtered list of tasks, without locks. Only the queues that the credential may use are included.
 
-A task is looked up by id and namespace together, so another tenant's id costs the same as one that was never issued.
-
-No index serves every filter, so a list is read in three steps. `conditions_of` sorts the filter's conditions by the indexes
-that can serve them, `find_ids` finds the IDs of a page within a time limit, and `summaries` reads those tasks.
-
-In the SQL, `t` is the task and `g` a row of the tag index. A *summary* is a task without its payload and, by default,
-its result. A tag's *seeks* are the ranges of the tag index that contain its matching tasks. A credential's *scope* is
-the set of queues that it may use.
+`task_filters.py` turns the filter into conditions. The IDs of the page are found first, usually by `id_search.py`, so
+that whole rows are read only for those tasks.
 """
 
 from collections.abc import Sequence
@@ -15,7 +9,7 @@ from collections.abc import Sequence
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tasks.ordering.sequences import sequence_id
-from tasks_app.domain.tasks.queries.id_search import NEWEST_FIRST, OLDEST_FIRST, find_ids, through_tag
+from tasks_app.domain.tasks.queries.id_search import NEWEST_FIRST, OLDEST_FIRST, find_ids
 from tasks_app.domain.tasks.queries.reads import TaskView, children_sql, summaries
 from tasks_app.domain.tasks.queries.task_filters import (
     Conditions,
@@ -33,107 +27,105 @@ from tasks_app.limits import CHILD_RESULTS_BYTES_MAX
 def page(
     principal: Principal, wanted: TaskFilter, *, limit: int, before: str | None
 ) -> tuple[list[TaskView], str | None]:
-    """Returns up to `limit` summaries in the credential's scope, newest first, and the ID to continue before.
+    """Returns up to `limit` tasks without payloads, newest first, and the next value of `before`, or None at the end.
 
-    That ID is None at the end.
-
-    If a filter matches few of very many tasks, the page may be short or empty although there is an id to continue at.
+    If a filter matches few of very many tasks, the page may be short or empty although it is not the last.
     Raises NotFound or PermissionDenied for the queue of the filter.
     """
-    if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)
-    plan = conditions_of(principal, wanted)
-    if plan is None:
+    conditions = _authorized_conditions(principal, wanted)
+    if conditions is None:
         return [], None
     with reading() as tx:
-        # Select the ids first, then read full rows only for the page.
         if wanted.in_sequence is not None:
             sequence = sequence_id(principal.namespace_id, wanted.in_sequence)
-            found, last = _page_of_sequence(tx, sequence, wanted.tag, plan, limit=limit, after=before)
+            task_ids, cursor = _page_of_sequence(tx, sequence, wanted, conditions, limit=limit, after=before)
         elif wanted.parent_task_id is not None:
-            found, last = _page_of_children(tx, principal.namespace_id, wanted, plan, limit=limit, before=before)
+            task_ids, cursor = _page_of_children(tx, principal, wanted, conditions, limit=limit, before=before)
         else:
-            is_scoped = principal.queue_scope is not None
-            plan = through_tag(tx, plan, principal.namespace_id, wanted)
-            found, last = find_ids(tx, plan, NEWEST_FIRST, start=before, count=limit + 1, is_scoped=is_scoped)
-            if len(found) > limit:
-                found, last = found[:limit], found[limit - 1]
-    return summaries(found, with_results=wanted.with_results), last
+            task_ids, cursor = find_ids(tx, principal, wanted, conditions, NEWEST_FIRST, limit=limit, after=before)
+    return summaries(task_ids, with_results=wanted.with_results), cursor
 
 
 def matching_ids(
     principal: Principal, wanted: TaskFilter, *, limit: int, after: str | None, also: Sequence[Query] = ()
 ) -> tuple[list[str], str | None]:
-    """Like `page`, but returns only IDs, oldest first. The children of one parent come newest first.
+    """Returns a page like `page`, but only of IDs, and oldest first. The children of one parent come newest first.
 
     `also` has further conditions on the task `t`.
     """
-    if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)
-    plan = conditions_of(principal, wanted)
-    if plan is None:
+    conditions = _authorized_conditions(principal, wanted)
+    if conditions is None:
         return [], None
-    plan.rest += also
+    conditions.checked_per_task += also
     with reading() as tx:
         if wanted.parent_task_id is not None:
-            return _page_of_children(tx, principal.namespace_id, wanted, plan, limit=limit, before=after)
-        is_scoped = principal.queue_scope is not None
-        plan = through_tag(tx, plan, principal.namespace_id, wanted)
-        found, last = find_ids(tx, plan, OLDEST_FIRST, start=after, count=limit + 1, is_scoped=is_scoped)
-    if len(found) > limit:
-        return found[:limit], found[limit - 1]
-    return found, last
+            return _page_of_children(tx, principal, wanted, conditions, limit=limit, before=after)
+        return find_ids(tx, principal, wanted, conditions, OLDEST_FIRST, limit=limit, after=after)
+
+
+def _authorized_conditions(principal: Principal, wanted: TaskFilter) -> Conditions | None:
+    """Checks that the caller may use the filter's queue. Returns the conditions, or None if no task can match."""
+    if wanted.queue_id is not None:
+        queues.get(principal, wanted.queue_id)
+    return conditions_of(principal, wanted)
 
 
 def _page_of_children(
-    tx: Tx, namespace_id: str, wanted: TaskFilter, plan: Conditions, *, limit: int, before: str | None
+    tx: Tx, principal: Principal, wanted: TaskFilter, conditions: Conditions, *, limit: int, before: str | None
 ) -> tuple[list[str], str | None]:
     """Returns the IDs of a parent's matching children, newest first, and the ID to continue before.
 
     With results, the page ends as soon as their size reaches `CHILD_RESULTS_BYTES_MAX`.
     """
-    parent = wanted.parent_task_id  # an ID or a reference
-    newest, newest_params = newest_task_query(namespace_id, parent)
-    of_parent = (f"c.parent_id = COALESCE(({newest}), %s)", [*newest_params, parent])
-    family: list[Query] = [of_parent]
+    id_or_reference = wanted.parent_task_id
+    by_reference, reference_params = newest_task_query(principal.namespace_id, id_or_reference)
+    of_parent = (f"c.parent_id = COALESCE(({by_reference}), %s)", [*reference_params, id_or_reference])
+    child_conditions = [*conditions.combined(), of_parent]
     if before is not None:
-        family.append(("c.child_id < %s", [before]))
+        child_conditions.append(("c.child_id < %s", [before]))
     if wanted.tag is not None:
-        family.append(has_tag(wanted.tag))
-    where, params = all_of([*plan.scan, *plan.rest, *family])
+        child_conditions.append(has_tag(wanted.tag))
+    where, params = all_of(child_conditions)
     size = f"COALESCE({tx.dialect.byte_length('t.result')}, 0)" if wanted.with_results else "0"
     rows = tx.rows(
         f"SELECT c.child_id, {size} FROM {children_sql(tx)} WHERE {where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
         params,
     )
-    found = []
+    child_ids = _until_results_fill_page(rows[:limit])
+    next_before = child_ids[-1] if len(rows) > len(child_ids) else None
+    return child_ids, next_before
+
+
+def _until_results_fill_page(children: Sequence[tuple[str, int]]) -> list[str]:
+    """Takes the ID and the result's size of each child, and returns the IDs up to the one that fills the page."""
+    child_ids = []
     bytes_left = CHILD_RESULTS_BYTES_MAX
-    for child_id, result_bytes in rows[:limit]:
-        found.append(child_id)
+    for child_id, result_bytes in children:
+        child_ids.append(child_id)
         bytes_left -= result_bytes
         if bytes_left <= 0:
             break
-    next_before = found[-1] if len(rows) > len(found) else None
-    return found, next_before
+    return child_ids
 
 
 def _page_of_sequence(
-    tx: Tx, sequence: str, tag: str | None, plan: Conditions, *, limit: int, after: str | None
+    tx: Tx, sequence: str, wanted: TaskFilter, conditions: Conditions, *, limit: int, after: str | None
 ) -> tuple[list[str], str | None]:
     """Returns the IDs of a sequence's matching tasks, head first, and the position to continue after."""
-    task_conditions = [*plan.scan, *plan.rest]
-    if tag is not None:
-        task_conditions.append(has_tag(tag))
-    matches, values = all_of(task_conditions)
-    conditions: list[Query] = [
-        ("p.sequence_id = %s", [sequence]),
-        (f"(SELECT CASE WHEN {matches} THEN 1 END FROM orbit_task t WHERE t.task_id = p.task_id) = 1", values),
-    ]
+    task_conditions = conditions.combined()
+    if wanted.tag is not None:
+        task_conditions.append(has_tag(wanted.tag))
+    task_matches, task_params = all_of(task_conditions)
+    lookup = f"SELECT CASE WHEN {task_matches} THEN 1 END FROM orbit_task t WHERE t.task_id = p.task_id"
+    member_conditions: list[Query] = [("p.sequence_id = %s", [sequence]), (f"({lookup}) = 1", task_params)]
     if after is not None:
-        conditions.append(("p.position > %s", [int(after)]))
-    where, params = all_of(conditions)
-    places = f"orbit_sequence_place p{tx.dialect.force_index('place_in_sequence')}"
-    sql = f"SELECT p.task_id, p.position FROM {places} WHERE {where} ORDER BY p.position LIMIT {limit + 1}"
+        member_conditions.append(("p.position > %s", [int(after)]))
+    where, params = all_of(member_conditions)
+    members = f"orbit_sequence_place p{tx.dialect.force_index('place_in_sequence')}"
+    sql = f"SELECT p.task_id, p.position FROM {members} WHERE {where} ORDER BY p.position LIMIT {limit + 1}"
     rows = tx.rows(sql, params)
-    next_after = str(rows[limit - 1][1]) if len(rows) > limit else None
-    return [task_id for task_id, _ in rows[:limit]], next_after
+    task_ids = [task_id for task_id, _ in rows[:limit]]
+    if len(rows) <= limit:
+        return task_ids, None
+    _, last_position = rows[limit - 1]
+    return task_ids, str(last_position)

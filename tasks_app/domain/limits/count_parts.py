@@ -1,15 +1,12 @@
 """Lets several servers count a queue's tasks without competing for its row (docs/internals/decisions/count-parts.md).
 
-A *part* is a row of `orbit_count_part` in which one process, its *writer*, adds up its changes to the numbers of
-unfinished and running tasks. The true count is the queue's column plus all its parts. Only queues without limits have
-parts. `upkeep/count_parts.py` *opens* them, and regularly *folds* them: it moves their values into the rows of the
-queue and its application. Setting a limit *closes* them, which folds and deletes them.
+Each process adds its changes of the numbers of unfinished and running tasks to its own row of `orbit_count_part`, its
+*part*. If the queue's row has 10 unfinished tasks and two parts have +3 and -1, the true count is 12. Folding the parts
+then writes 12 to the queue's row and 0 to both parts. A limit needs the whole count in one row, so setting one closes
+the parts: they are folded and deleted.
 
-While a queue has parts, every transaction counts its tasks in its process's part, and `quotas.py` cannot update the
-queue's row. Parts are added and removed only under the lock of that row.
-
-A queue has parts exactly when its `parts_folded_at` is set. Releases before 1.8.0 ("older" below) do not know parts, so
-during an upgrade or a rollback they can make the counts wrong. Such a queue needs a *recount* of its tasks.
+A queue has parts exactly when its `parts_folded_at` is set, and `quotas.py` then cannot update its row. Parts are added
+and removed only under the lock of that row. `upkeep/count_parts.py` decides when to open and fold them.
 """
 
 import threading
@@ -22,23 +19,23 @@ from django.db.models.expressions import RawSQL
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.limits import count_rows, recounts
 from tasks_app.domain.limits.count_rows import (
     Counts,
+    LockedPart,
     LockedQueues,
     lock_applications_query,
     lock_parts_query,
     lock_queues,
-    store_statements,
-    totals_by_queue,
     with_parts,
 )
-from tasks_app.domain.limits.recounts import correction_of, sum_queues_statement, undelete_queues
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, CountPart, Node, NodeState, Queue
-from tasks_app.observability import telemetry
 
 LIMITS: Final = ("max_unfinished", "max_running")
 NODE_SILENCE_SECONDS_MAX: Final = 30
+# The `writer` of the part that the processes which are not servers share, such as management commands.
+_SHARED_WRITER: Final = ""
 _VERSIONS_WITHOUT_PARTS: Final = [f"1.{minor}.0" for minor in range(8)]
 # Matches a queue if neither it nor its application has one of `LIMITS`.
 _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "application__") for name in LIMITS})
@@ -49,19 +46,18 @@ class Part(NamedTuple):
 
     queue_id: str
     application_id: str
-    writer: str
+    writer: str  # the incarnation of a server, or `_SHARED_WRITER`
 
 
 class ProcessParts:
     """What this process knows about its parts.
 
-    If that is out of date, an update of the counts matches no row. The transaction then restarts, after `join` has
-    corrected this object.
+    If that is out of date, an update of the counts matches no row. The transaction then restarts, after
+    `refresh_own_parts` has corrected this object.
     """
 
     def __init__(self) -> None:
-        # The ID of this run of a server. It stays empty in other processes, which share the part with the writer "".
-        self.incarnation = ""
+        self.incarnation = ""  # set only in a server
         self.parts: dict[str, Part] = {}  # by queue
         self._written: set[str] = set()
         self._lock = threading.Lock()
@@ -92,7 +88,7 @@ this_process = ProcessParts()
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
     """Returns the statement that adds changes of the counts to a part.
 
-    It matches no row if the part is closed, or if an older release has set a limit without closing it.
+    It matches no row if the part is closed, or if a release before 1.8.0 has set a limit without closing it.
     """
     limit = (
         "SELECT COALESCE(q.max_unfinished, q.max_running, a.max_unfinished, a.max_running)"
@@ -120,20 +116,21 @@ def eligible_queues(tx: Tx) -> QuerySet[Queue]:
 
 
 def needs_recount(tx: Tx) -> Q:
-    """Returns a filter for the queues with parts whose counts an older release may have made wrong.
+    """Returns a filter for the queues with parts whose counts a release before 1.8.0 may have made wrong.
 
-    Such a release ignores parts. It may have set a limit without closing them. It may also have ended a task that only
-    a part had counted, and then failed to subtract it, because the queue's row cannot go below zero.
-
-    A queue is also suspect if the server of one of its parts is gone. An older release may have run under that server's
-    name, and so have left no `Node` row of its own.
+    `recounts.py` explains how such a release does that.
     """
+    # Setting a limit closes the parts, so only an older release leaves a queue with both.
+    has_limit = ~_IS_UNLIMITED
+
     is_alive = Q(heartbeat_at__gte=seconds_ago(tx, NODE_SILENCE_SECONDS_MAX)) & ~Q(state=NodeState.STOPPED)
-    has_run_since = Q(heartbeat_at__gte=OuterRef("parts_folded_at"))
-    older_servers = Node.objects.filter(is_alive | has_run_since, version__in=_VERSIONS_WITHOUT_PARTS)
-    parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer="")
-    abandoned = parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation"))
-    return ~_IS_UNLIMITED | Q(Exists(older_servers)) | Q(Exists(abandoned))
+    has_run_since_fold = Q(heartbeat_at__gte=OuterRef("parts_folded_at"))
+    older_servers = Node.objects.filter(is_alive | has_run_since_fold, version__in=_VERSIONS_WITHOUT_PARTS)
+
+    # If a part's server is gone, an older release may have run under its name, and so have left no row of its own.
+    parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer=_SHARED_WRITER)
+    abandoned_parts = parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation"))
+    return has_limit | Q(Exists(older_servers)) | Q(Exists(abandoned_parts))
 
 
 def _recently_seen_servers(tx: Tx) -> QuerySet[Node]:
@@ -151,12 +148,12 @@ def seconds_ago(tx: Tx, seconds: int) -> RawSQL:
 def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
     """Gives this process a part in each of the queues that should have parts."""
     queues = lock_queues(tx, queue_ids)
-    # Setting an application's limit cannot lock queues that are created meanwhile, so the application's lock is needed
-    # to keep parts from opening under such a limit.
+    # Setting an application's limit locks its queues, but misses a queue that is created meanwhile. Only the
+    # application's lock keeps parts from opening in that queue.
     tx.rows(*lock_applications_query(tx, queues))
-    deserving = list(eligible_queues(tx).filter(pk__in=queues).values_list("pk", flat=True))
-    Queue.objects.filter(pk__in=deserving).filter(parts_folded_at=None).update(parts_folded_at=tx.now_us)
-    _add_own_parts(tx, {queue_id: queues[queue_id] for queue_id in deserving})
+    eligible = list(eligible_queues(tx).filter(pk__in=queues).values_list("pk", flat=True))
+    Queue.objects.filter(pk__in=eligible).filter(parts_folded_at=None).update(parts_folded_at=tx.now_us)
+    _add_own_parts(tx, {queue_id: queues[queue_id] for queue_id in eligible})
 
 
 def refresh_own_parts(queue_ids: Collection[str]) -> None:
@@ -179,11 +176,11 @@ def _add_own_parts(tx: Tx, queues: LockedQueues) -> None:
     """Inserts this process's missing parts in the locked queues. `this_process` learns of them after the commit."""
     if not queues:
         return
-    # A part whose server has no recent heartbeat looks abandoned, so such a process uses the shared part, named "".
+    # A server's part looks abandoned unless the server has a recent heartbeat.
     has_heartbeat = _recently_seen_servers(tx).filter(incarnation=this_process.incarnation).exists()
-    name = this_process.incarnation if has_heartbeat else ""
-    parts = {queue_id: Part(queue_id, queue.application_id, name) for queue_id, queue in queues.items()}
-    present = set(CountPart.objects.filter(queue_id__in=parts, writer=name).values_list("queue_id", flat=True))
+    writer = this_process.incarnation if has_heartbeat else _SHARED_WRITER
+    parts = {queue_id: Part(queue_id, queue.application_id, writer) for queue_id, queue in queues.items()}
+    present = set(CountPart.objects.filter(queue_id__in=parts, writer=writer).values_list("queue_id", flat=True))
     missing = [(*part, 0, 0) for part in parts.values() if part.queue_id not in present]
     tx.insert("orbit_count_part", (*Part._fields, *Counts._fields), missing)
     tx.after_commit(partial(this_process.parts.update, parts))
@@ -212,38 +209,40 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
     now_us = tx.now_us
     # Unlike `close`, this locks the applications before the parts. That cannot deadlock, because locked parts are
     # skipped.
-    _, parts = tx.queries(lock_applications_query(tx, queues), lock_parts_query(tx, queues, skip_locked=True))
-    # A total is negative if a skipped part counts tasks whose end another part has counted. Such a queue is left out.
-    totals = {queue_id: total for queue_id, total in totals_by_queue(queues, parts).items() if min(total) >= 0}
-    part_refs = [part_ref for part_ref, queue_id, *_ in parts if queue_id in totals]
-    if part_refs:
-        zeros = [Counts()._asdict()] * len(part_refs)
-        emptied = tx.dialect.update_by_id("orbit_count_part", "part_ref", part_refs, zeros)
-        tx.script([emptied, *store_statements(tx, queues, totals, folded_at=now_us)])
+    _, part_rows = tx.queries(lock_applications_query(tx, queues), lock_parts_query(tx, queues, skip_locked=True))
+    parts = [LockedPart(*row) for row in part_rows]
+    # If one part has counted a task's submission and was skipped, and another has counted its end, the total can be -1.
+    # A queue's row cannot store that, so the queue waits for the next fold.
+    totals = count_rows.totals_by_queue(queues, parts)
+    storable_totals = {queue_id: total for queue_id, total in totals.items() if min(total) >= 0}
+    folded_refs = [part.part_ref for part in parts if part.queue_id in storable_totals]
+    if folded_refs:
+        zeros = [Counts()._asdict()] * len(folded_refs)
+        reset_parts = tx.dialect.update_by_id("orbit_count_part", "part_ref", folded_refs, zeros)
+        tx.script([reset_parts, *count_rows.store_statements(tx, queues, storable_totals, folded_at=now_us)])
 
 
 def close(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Locks the queues, waits for their writers and removes the parts. The rows then have the whole counts."""
+    """Folds and deletes the queues' parts. Unlike `fold`, it waits for the transactions that have written them."""
     queues = with_parts(lock_queues(tx, queue_ids))
     if not queues:
         return
-    # A concurrent writer changes tasks and counts alike, so the difference between them stays the same. The slow count
-    # of the tasks can therefore run before the parts are locked.
-    corrections = {queue_id: correction_of(tx, queue_id) for queue_id in _needing_recount(tx, queues)}
-    parts, _ = tx.queries(lock_parts_query(tx, queues), lock_applications_query(tx, queues))
-    totals = totals_by_queue(queues, parts)
-    for queue_id, total in totals.items():
-        corrected = total.plus(*corrections.get(queue_id, Counts()))
-        totals[queue_id] = Counts(max(0, corrected.unfinished), max(0, corrected.running))
-    undelete_queues([queue_id for queue_id in corrections if totals[queue_id].unfinished])
-    removals = [("DELETE FROM orbit_count_part WHERE part_ref = %s", [ref]) for ref, *_ in parts]
-    recounted_applications = sorted({queues[queue_id].application_id for queue_id in corrections})
-    sums = [sum_queues_statement(application_id) for application_id in recounted_applications]
-    tx.script([*removals, *store_statements(tx, queues, totals, folded_at=None), *sums])
+    # The slow recount runs before the parts are locked. A task that is submitted meanwhile also raises the counts, so
+    # the correction stays the same.
+    corrections = {queue_id: recounts.correction_of(tx, queue_id) for queue_id in _needing_recount(tx, queues)}
+    part_rows, _ = tx.queries(lock_parts_query(tx, queues), lock_applications_query(tx, queues))
+    parts = [LockedPart(*row) for row in part_rows]
+    totals = recounts.corrected(count_rows.totals_by_queue(queues, parts), corrections)
+    recounts.undelete_queues([queue_id for queue_id in corrections if totals[queue_id].unfinished])
+
+    statements: list[Query] = [("DELETE FROM orbit_count_part WHERE part_ref = %s", [part.part_ref]) for part in parts]
+    statements += count_rows.store_statements(tx, queues, totals, folded_at=None)
+    recounted_applications = {queues[queue_id].application_id for queue_id in corrections}
+    statements += [recounts.sum_queues_statement(application_id) for application_id in sorted(recounted_applications)]
+    tx.script(statements)
+
     tx.after_commit(partial(_forget_own_parts, queues))
-    for queue_id, correction in corrections.items():
-        if any(correction):
-            tx.after_commit(partial(telemetry.counters_corrected, queue_id, **correction._asdict()))
+    recounts.report_after_commit(tx, corrections)
 
 
 def close_application(tx: Tx, application_id: str) -> None:

@@ -1,4 +1,4 @@
-"""Locks and writes the rows that have counts of tasks."""
+"""Locks and writes the rows in which tasks are counted, for `count_parts.py`: queues, parts and applications."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
@@ -28,6 +28,15 @@ class LockedQueue(NamedTuple):
 LockedQueues = Mapping[str, LockedQueue]
 
 
+class LockedPart(NamedTuple):
+    """A row of `lock_parts_query`."""
+
+    part_ref: int
+    queue_id: str
+    unfinished: int
+    running: int
+
+
 def lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, LockedQueue]:
     if not queue_ids:
         return {}
@@ -47,13 +56,13 @@ def with_parts(queues: LockedQueues) -> dict[str, LockedQueue]:
     return {queue_id: queue for queue_id, queue in queues.items() if queue.has_parts}
 
 
-def lock_parts_query(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
+def lock_parts_query(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = False) -> Query:
     return (
         "SELECT part_ref, queue_id, unfinished, running"
         f" FROM orbit_count_part{tx.dialect.force_unique_index('count_part_unique')}"
-        f" WHERE queue_id IN ({placeholders(queues)})"
+        f" WHERE queue_id IN ({placeholders(queue_ids)})"
         f" ORDER BY queue_id, writer{tx.dialect.for_update(skip_locked=skip_locked)}",
-        list(queues),
+        list(queue_ids),
     )
 
 
@@ -66,11 +75,11 @@ def lock_applications_query(tx: Tx, queues: LockedQueues) -> Query:
     )
 
 
-def totals_by_queue(queues: LockedQueues, parts: Sequence[tuple[int, str, int, int]]) -> dict[str, Counts]:
-    """Returns each queue's stored counts plus those of its parts, given the rows of `lock_parts_query`."""
+def totals_by_queue(queues: LockedQueues, parts: Sequence[LockedPart]) -> dict[str, Counts]:
+    """Returns each queue's stored counts plus those of its parts."""
     totals = {queue_id: queue.stored for queue_id, queue in queues.items()}
-    for _, queue_id, unfinished, running in parts:
-        totals[queue_id] = totals[queue_id].plus(unfinished, running)
+    for part in parts:
+        totals[part.queue_id] = totals[part.queue_id].plus(part.unfinished, part.running)
     return totals
 
 
@@ -78,15 +87,15 @@ def store_statements(
     tx: Tx, queues: LockedQueues, totals: Mapping[str, Counts], *, folded_at: int | None
 ) -> list[Query]:
     """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much."""
-    changes: dict[str, Counts] = {}
+    application_changes: dict[str, Counts] = {}
     for queue_id, total in totals.items():
         application_id, _, stored = queues[queue_id]
         change = total.unfinished - stored.unfinished, total.running - stored.running
-        changes[application_id] = changes.get(application_id, Counts()).plus(*change)
+        application_changes[application_id] = application_changes.get(application_id, Counts()).plus(*change)
     columns = [{**total._asdict(), "parts_folded_at": folded_at} for total in totals.values()]
-    add = (
+    add_sql = (
         "UPDATE orbit_application SET unfinished = GREATEST(0, unfinished + %s), running = GREATEST(0, running + %s)"
         " WHERE application_id = %s"
     )
-    additions = [(add, [*change, application_id]) for application_id, change in changes.items()]
+    additions = [(add_sql, [*change, application_id]) for application_id, change in application_changes.items()]
     return [tx.dialect.update_by_id("orbit_queue", "queue_id", list(totals), columns), *additions]

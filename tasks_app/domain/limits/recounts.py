@@ -1,12 +1,18 @@
-"""Corrects counts that an older release has made wrong."""
+"""Corrects the counts of a queue with count parts, after a release before 1.8.0 may have made them wrong.
 
-from collections.abc import Sequence
+Such a release runs during an upgrade or after a rollback, and ignores parts. Suppose that a queue's row has 0 tasks and
+a part has 1. If the older release ends that task, it cannot lower the row below zero, and the count stays at 1.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits.count_rows import Counts
 from tasks_app.models import Queue
 from tasks_app.models.counts import count_sql
+from tasks_app.observability import telemetry
 from tasks_app.states import LEASED, UNFINISHED
 
 
@@ -20,6 +26,22 @@ def correction_of(tx: Tx, queue_id: str) -> Counts:
         params += [queue_id, *sorted(state.value for state in states)]
     (row,) = tx.rows(f"SELECT {', '.join(differences)} FROM orbit_queue q WHERE q.queue_id = %s", [*params, queue_id])
     return Counts(*row)
+
+
+def corrected(totals: Mapping[str, Counts], corrections: Mapping[str, Counts]) -> dict[str, Counts]:
+    """Returns each queue's total plus its correction, if it has one. No count goes below zero."""
+    new_totals = {}
+    for queue_id, total in totals.items():
+        unfinished, running = total.plus(*corrections.get(queue_id, Counts()))
+        new_totals[queue_id] = Counts(max(0, unfinished), max(0, running))
+    return new_totals
+
+
+def report_after_commit(tx: Tx, corrections: Mapping[str, Counts]) -> None:
+    """Reports the queues whose counts were in fact wrong."""
+    for queue_id, correction in corrections.items():
+        if any(correction):
+            tx.after_commit(partial(telemetry.counters_corrected, queue_id, **correction._asdict()))
 
 
 def undelete_queues(queue_ids: Sequence[str]) -> None:

@@ -1,10 +1,4 @@
-"""Periodic work for the parts of counts: decides when a node opens, folds and closes them.
-
-A part is one server's own row for a queue's counts (`limits/count_parts.py`). Folding adds the parts to the queue's
-row. Closing also removes them, so that transactions write the queue's row again.
-
-`count_parts.this_process` is this process's state: the parts that it has open, and the queues whose counts it has written.
-"""
+"""Decides when a server opens, folds and closes count parts. `limits/count_parts.py` explains these operations."""
 
 import time
 from collections import defaultdict
@@ -33,26 +27,32 @@ class PartUpkeep:
 
     def __init__(self, incarnation: str) -> None:
         count_parts.this_process.incarnation = incarnation
-        # In monotonic seconds. Until `_busy_until`, every step looks for parts to fold, because this server has written
-        # to its own parts recently. After that, a step looks for them only once `_next_check_at` has passed.
-        self._busy_until = self._next_check_at = 0.0
+        # Both are in monotonic seconds.
+        self._check_every_step_until = 0.0
+        self._next_idle_check_at = 0.0
         self._has_seen_parts = False
 
     def step(self) -> None:
         """Folds the parts that are due, and opens parts for the queues that this server wrote and that need one."""
-        now = time.monotonic()
-        written = count_parts.this_process.take_written()  # the queues written since the last step
+        written = count_parts.this_process.take_written()
         without_part = [queue_id for queue_id in written if queue_id not in count_parts.this_process.parts]
-        has_written_parts = len(without_part) < len(written)
-        if has_written_parts:
-            self._busy_until = now + 2 * FOLD_SECONDS  # long enough for this write's fold to become due
-        if now < self._busy_until or now >= self._next_check_at:
-            self.fold_due()
-            self._next_check_at = now + IDLE_CHECK_SECONDS
+        self._fold_if_worth_checking(has_written_parts=len(without_part) < len(written))
         if without_part:
-            with reading() as tx:
-                deserving = count_parts.eligible_queues(tx).filter(pk__in=without_part)
-            self._in_batches(count_parts.open_own_parts, deserving.values_list("application_id", "pk"))
+            self._open_parts(without_part)
+
+    def _fold_if_worth_checking(self, *, has_written_parts: bool) -> None:
+        """Looks for due parts at every step while this server writes its own, and otherwise only now and then."""
+        now = time.monotonic()
+        if has_written_parts:
+            self._check_every_step_until = now + 2 * FOLD_SECONDS  # long enough for this write's fold to become due
+        if now < self._check_every_step_until or now >= self._next_idle_check_at:
+            self.fold_due()
+            self._next_idle_check_at = now + IDLE_CHECK_SECONDS
+
+    def _open_parts(self, queue_ids: list[str]) -> None:
+        with reading() as tx:
+            eligible = count_parts.eligible_queues(tx).filter(pk__in=queue_ids)
+        self._in_batches(count_parts.open_own_parts, eligible.values_list("application_id", "pk"))
 
     def fold_due(self) -> None:
         """Closes the parts of the queues that need a recount, and folds the others' if that is due."""

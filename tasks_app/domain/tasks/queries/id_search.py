@@ -127,9 +127,8 @@ class _Search:
             if alternative is not None and scanned_rows >= alternative_rows_max:
                 alternative_rows_max = max(LIST_SCAN_ROWS, 2 * scanned_rows)
                 if self._has_at_most(alternative, alternative_rows_max):
-                    return found + self._matches(
-                        _TaskIndex(alternative.index_name), unscanned, count - len(found)
-                    ), None
+                    found += self._matches(_TaskIndex(alternative.index_name), unscanned, count - len(found))
+                    return found, None
 
             chunk_rows = LIST_SCAN_ROWS
             if scanned_rows == 0 and isinstance(self.scan.index, _TagIndex):

@@ -11,12 +11,7 @@ from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tasks.ordering.sequences import sequence_id
 from tasks_app.domain.tasks.queries.id_search import NEWEST_FIRST, OLDEST_FIRST, find_ids
 from tasks_app.domain.tasks.queries.reads import TaskView, children_sql, summaries
-from tasks_app.domain.tasks.queries.task_filters import (
-    Conditions,
-    TaskFilter,
-    all_of,
-    conditions_of,
-)
+from tasks_app.domain.tasks.queries.task_filters import Conditions, TaskFilter, all_of, conditions_of
 from tasks_app.domain.tasks.records.references import newest_task_query
 from tasks_app.domain.tasks.records.tags import has_tag
 from tasks_app.domain.tenants import queues

@@ -14,10 +14,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.domain.upkeep.retention import (
-    queries,
-    short_history,
-)
+from tasks_app.domain.upkeep.retention import queries, short_history
 from tasks_app.domain.upkeep.retention.kind import BEFORE_ALL_IDS, Found, cutoff_of
 from tasks_app.models import IdempotencyRecord, Operation, Task
 from tasks_app.observability import telemetry

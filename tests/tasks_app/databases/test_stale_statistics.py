@@ -176,7 +176,7 @@ def resume_session_under_a_start_rate(tenant):
     session_id = open_session(tenant).session_id
     f.submit_many(tenant, BATCH)
     assert len(f.claim(tenant, limit=BATCH, session_id=session_id).offers) == BATCH
-    assert len(open_session(tenant, session_id=session_id).held) == BATCH
+    assert len(open_session(tenant, session_id=session_id).owned) == BATCH
 
 
 def scans_of_running_tasks(tenant):

@@ -23,6 +23,7 @@ EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 MODELS = program_source(__file__, "recipes_models")
 URLS = program_source(__file__, "recipes_urls")
 SHOP = "sys.modules['shop.tasks']"
+ORDERS = "sys.modules['shop.models'].Order.objects"
 
 
 def append(path, *parts):
@@ -37,6 +38,7 @@ def write_shop(folder):
     views = imports("def show_import")
     append(folder / "__init__.py")
     append(folder / "models.py", MODELS)
+    append(folder / "order_files.py", imports("def split"), "PART_ROWS = 100")
     append(folder / "tasks.py", imports("def import_orders"), tags("def pack"), export, "export_one = print")
     append(folder / "views.py", views, tags("def my_jobs"))
     append(folder / "templates/shop/import.html", imports("<progress"))
@@ -96,19 +98,33 @@ def wait_for_mail(shop, subject):
 def test_an_import_ends_with_a_mail_and_only_its_owner_sees_it(shop, visit):
     page = visit("/imports/")
 
-    upload(page, "fast,1\n" * 501)
+    upload(page, "fast,1\n" * 101)
 
-    page.wait_for_selector("text=Succeeded")
+    page.wait_for_selector("text=The file was imported.")
     assert "2 of 2 parts" in page.inner_text("body")
-    wait_for_mail(shop, "Your import is complete")
-    assert shop.web(f"{SHOP}.Order.objects.filter(total=1).count()") == 501
+    wait_for_mail(shop, "Your import has ended")
+    assert shop.web(f"{ORDERS}.filter(total=1).count()") == 101
     assert [visit("/").request.get(address).status for address in (page.url, "/imports/missing/")] == [404, 404]
+
+
+def test_a_user_goes_back_and_uploads_the_corrected_file(shop, visit, picture):
+    page = visit("/imports/")
+    upload(page, "fast,4\nfast,four\n")
+    page.wait_for_selector("text=Nothing was imported. Row 3, column total: Enter a whole number.")
+    picture(page, "recipe-import-bad-row")
+
+    page.go_back()
+    upload(page, "fast,4\nfast,4\n")
+
+    page.wait_for_selector("text=The file was imported.")
+    assert shop.web(f"{ORDERS}.filter(total=4).count()") == 2
+    picture(page, "recipe-import-done")
 
 
 @pytest.mark.smoke
 def test_the_cancel_button_stops_running_and_waiting_parts(shop, visit, picture):
     page = visit("/imports/")
-    upload(page, "fast,2\n" * 500 + "slow,2\n" * 19_500)
+    upload(page, "fast,2\n" * 100 + "slow,2\n" * 3_900)
     page.wait_for_selector("progress[value='1'][max='40']")
     picture(page, "recipe-import")
 
@@ -116,14 +132,14 @@ def test_the_cancel_button_stops_running_and_waiting_parts(shop, visit, picture)
 
     page.wait_for_selector("text=Canceled")
     wait_for_mail(shop, "Your import was canceled")
-    assert shop.web(f"{SHOP}.Order.objects.filter(total=2).count()") == 500
+    assert shop.web(f"{ORDERS}.filter(total=2).count()") == 100
 
 
 def test_the_page_follows_a_replayed_import(shop, visit):
     page = visit("/imports/")
-    upload(page, "fast,3\n" * 500 + "broken,3\n")
+    upload(page, "fast,3\n" * 100 + "broken,3\n")
     page.wait_for_selector("text=Failed")
-    shop.web(f"{SHOP}.Order.objects.create(email='repaired', total=0).pk")
+    shop.web(f"{ORDERS}.create(email='repaired', total=0).pk")
 
     client = f"{SHOP}.import_orders.get_backend().client"
     for name in ("import_part", "import_orders"):
@@ -132,7 +148,7 @@ def test_the_page_follows_a_replayed_import(shop, visit):
         shop.web(f"{SHOP}.{name}.get_result({replay!r}).wait({SECONDS}).id")
 
     page.reload()
-    assert page.locator("p").all_inner_texts() == ["2 of 2 parts imported", "Succeeded"]
+    assert page.locator("p").all_inner_texts() == ["2 of 2 parts imported", "The file was imported."]
 
 
 def test_users_see_only_their_own_jobs(visit):

@@ -304,9 +304,8 @@ def failed_tasks(page):
 def imports(page):
     name = default_storage.save("orders.csv", ContentFile("email,total\n" + "a@example.com,5\n" * 501))
     ended(result := tasks.import_orders.enqueue(name, "ada@example.com"))
-    worker_lines("501 orders were imported")
-    template = Engine().from_string(page.guide.code("<progress"))
-    contains(template.render(Context({"result": result, "parts": result.child_counts()})), "2 of 2 parts")
+    equal((result.return_value, result.child_counts().succeeded), ("The file was imported.", 2))
+    worker_lines("Subject: Your import has ended")
     with as_in_a_test_case(), orbit_in_memory() as memory:
         tasks.import_orders.enqueue(name, "ada@example.com")
         with patch.object(Order, "save", side_effect=[Fail("BROKEN", "a bad row"), *[None] * 500]):
@@ -316,7 +315,8 @@ def imports(page):
             replay = memory.replay_task(handler, failed.task_id)
             memory.run_pending()
             equal(memory.get_task(replay.task_id).state, "SUCCEEDED")
-    page.guide.code("def show_import")  # The views need a login. tests/browser/test_recipes.py runs them.
+    for part in ("def show_import", "<progress"):  # These need a login. tests/recipes/test_imports.py runs them.
+        page.guide.code(part)
 
 
 def retries(page):

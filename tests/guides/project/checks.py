@@ -291,7 +291,7 @@ def sequences(page):
     for invalid in ("a b", "é"):
         request = RequestFactory().post("/", event | {"id": invalid}, "application/json")
         check.assertRaisesRegex(Exception, "ASCII", page["provider_webhook"], request)
-    equal(ended(tasks.post_message.enqueue(1, "Hello")).sequence_on_failure, "continue")
+    equal(ended(tasks.set_topic.enqueue(1, "Hello")).sequence_on_failure, "continue")
 
 
 def failed_tasks(page):
@@ -321,7 +321,7 @@ def imports(page):
 
 def retries(page):
     guide = tasks.retried
-    for task in (guide.fetch_rates, guide.sync_customer, guide.notify_partner, guide.send_login_code):
+    for task in (guide.fetch_rates, guide.sync_customer, guide.upload_invoice, guide.refresh_stock):
         ended(task.enqueue(200))
     equal(ended(guide.fetch_rates.enqueue(404), "FAILED").error.code, "NO_SUCH_CURRENCY")
     equal(guide.send_receipt.enqueue(500).wait(SECONDS).attempts, 1)
@@ -463,6 +463,13 @@ def check_approval(order):
         equal([answer(order, "approve"), answer(order, "reject")], [200, 409])
         memory.run_pending()
         equal(answer(order, "reject"), 409)
+    with as_in_a_test_case(), orbit_in_memory() as memory:
+        views.start_approval(order, "manager@example.com")
+        with patch.object(tasks, "send_mail", side_effect=[ConnectionRefusedError, Died]) as send_mail:
+            for _ in range(3):
+                memory.run_pending()
+                memory.advance(60)
+        equal((memory.get_task(order.result_id).state, send_mail.call_count), ("UNKNOWN", 2))
 
 
 def workflow_patterns(page):

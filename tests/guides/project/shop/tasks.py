@@ -125,7 +125,7 @@ define(globals(), "queues-and-limits", "def send_newsletter", "def sync_account"
 define(globals(), "results", "def export(")
 define(globals(), "schedules", "def purge_sessions", "def sync_stock", "def build_report")
 define(globals(), "schedules", "def delete_abandoned_orders")
-define(globals(), "sequences", "def apply_event", "def post_message")
+define(globals(), "sequences", "def apply_event", "def set_topic")
 define(globals(), "steps", "def fulfil(context", until="result_id =")
 define(globals(), "tags", "def pack")
 define(globals(), "unknown-outcomes", "def find_charge", "def charge_settled")
@@ -146,7 +146,7 @@ typed = module("typed", "defining-tasks", "TaskContext", until="invoice.enqueue"
 renamed = module("renamed", "defining-tasks", "aliases=")
 keyed = module("keyed", "idempotency", "def confirm", "def sync_account")
 retried = module(
-    "retried", "retries", "fetch_rates", "sync_customer", "send_receipt", "notify_partner", "send_login_code"
+    "retried", "retries", "fetch_rates", "sync_customer", "send_receipt", "upload_invoice", "refresh_stock"
 )
 retried.requests = SimpleNamespace(  # A task's argument is the status that it receives.
     get=lambda url, timeout: response(url[-3:]), post=lambda url, json, timeout: response(json["order"])

@@ -24,7 +24,7 @@ from django.db import connection, transaction
 from django.http import Http404
 from django.template import Context, Engine
 from django.test import RequestFactory, override_settings
-from django.utils import timezone, translation
+from django.utils import timezone
 from reader import (
     SECONDS,
     Reader,
@@ -191,11 +191,8 @@ def idempotency(page):
 
 def middleware(page):
     page.run("sentry_sdk.init", SENTRY_DSN="")  # Sentry then sends nothing.
-    backend = settings.TASKS["default"] | {"BACKEND": "shop.backend.CallerBackend"}
-    with override_settings(TASKS=settings.TASKS | {"default": backend}), translation.override("de"):
-        results = [tasks.language.enqueue(), *tasks.language.enqueue_many([((), {})])]
-    equal([ended(result).result for result in results], ["de", "de"])
-    eventually(lambda: "shop.tasks.language took" in orbit_cli("task", "logs", results[0].id), SECONDS)
+    ended(result := tasks.print_label.enqueue(1))
+    eventually(lambda: "shop.tasks.print_label took" in orbit_cli("task", "logs", result.id), SECONDS)
 
 
 def priorities(page):

@@ -18,7 +18,7 @@ TASKS["strict"] = TASKS["default"] | {
 }
 
 queues = {"default", "imports", "work"}
-middleware = ["orbit_sdk.contrib.sentry.report_to_sentry", "shop.caller.restore_caller"]
+middleware = ["orbit_sdk.contrib.sentry.report_to_sentry"]
 limits = {}
 for page in PAGES:
     for code in guide(page).programs:

@@ -1,4 +1,4 @@
-"""The middleware guide's code, and the settings to run it in a project."""
+"""The middleware guide's code, a backend that adds an argument to each call, and the settings to run them."""
 
 import re
 
@@ -8,6 +8,8 @@ from tests.support.server import ROOT
 
 GUIDE = (ROOT / "docs/guides/middleware.md").read_text()
 RECIPES = dict(re.findall(r"```python\n# (shop/\w+\.py)\n(.*?)```", GUIDE, re.DOTALL))
+RECIPES["shop/caller.py"] = program_source(__file__, "middleware_recipes_caller")
+RECIPES["shop/backend.py"] = program_source(__file__, "middleware_recipes_backend")
 SETTINGS = program_source(__file__, "middleware_recipes_settings")
 
 

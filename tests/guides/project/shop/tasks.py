@@ -1,12 +1,10 @@
 """The tasks of the guides, and what they leave to the reader. Mocks stand for external systems."""
 
-import re
 import sys
 import textwrap
 from types import ModuleType, SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
-from django.utils import translation
 from requests import Response
 
 from orbit_sdk import AsyncOrbitClient, OrbitClient, Unknown
@@ -66,11 +64,6 @@ def send_reminder(pk): ...
 @task
 def print_label(item):
     return f"label {item}"
-
-
-@task
-def language():
-    return translation.get_language()
 
 
 @task(queue_name="mail")
@@ -151,5 +144,4 @@ retried = module(
 retried.requests = SimpleNamespace(  # A task's argument is the status that it receives.
     get=lambda url, timeout: response(url[-3:]), post=lambda url, json, timeout: response(json["order"])
 )
-for file in re.findall(r"# shop/(\w+)\.py", "".join(guide("middleware").programs)):
-    module(file, "middleware", f"# shop/{file}.py")
+module("middleware", "middleware", "def log_duration")

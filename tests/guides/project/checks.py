@@ -7,7 +7,7 @@ import subprocess
 import sys
 import traceback
 import unittest
-from contextlib import nullcontext, redirect_stdout, suppress
+from contextlib import redirect_stdout, suppress
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
@@ -20,7 +20,7 @@ from django.core import mail as django_mail
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
 from django.core.handlers.base import BaseHandler
-from django.db import connection, transaction
+from django.db import connection
 from django.http import Http404
 from django.template import Context, Engine
 from django.test import RequestFactory, override_settings
@@ -42,7 +42,7 @@ from reader import (
 from shop import tasks, views
 from shop.models import Account, Export, Order
 
-from orbit_sdk import ConfigError, Fail, StartRate, SubmitTask, Unknown
+from orbit_sdk import ConfigError, Fail, FailedPrecondition, StartRate, SubmitTask, Unknown
 from orbit_sdk.testing import orbit_in_memory
 from orbit_sdk.worker.outcomes import Died
 from tests.guides import examples
@@ -359,18 +359,14 @@ def sensitive_tasks(page):
 
 def steps(page):
     page.run("def fulfil(context", since="result_id =")
-    page.run("Your approval was sent")
-    contains(page["message"], "was sent")
+    page.run("get_result(result_id).signal")
     done = ended(tasks.fulfil.get_result(page["result_id"]))
     equal(done.result, {"payment": "paid", "labels": ["label 1", "label 2"], "decision": "approved", "by": "ada"})
     attempts = tasks.fulfil.get_result(page["result_id"]).attempts
     assert attempts > 1, done
     equal(done.retry["max_attempts"], 3 + attempts - 1)
-    for result_id in (page["result_id"], PRUNED_ID):
-        for block in (nullcontext(), transaction.atomic()):
-            with block:
-                page.run("Your approval was sent", result_id=result_id)
-            contains(page["message"], "no longer")
+    page.run("get_result(result_id).signal")  # A repeated signal raises nothing.
+    check.assertRaises(FailedPrecondition, tasks.fulfil.get_result(page["result_id"]).signal, "rejected")
     equal(ended(tasks.load.enqueue(1)).result, [1, 2])
     equal(ended(tasks.pay.enqueue(tasks.ORDER_WITH_BAD_CARD)).result, "wallet")
     unknown = ended(tasks.fulfil.enqueue(tasks.ORDER_WITHOUT_ANSWER), "UNKNOWN")

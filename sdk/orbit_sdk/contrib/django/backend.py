@@ -31,6 +31,7 @@ read results, and `backend_checks.py` checks the settings.
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -45,7 +46,7 @@ from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import backend_checks, bulk, compat, enqueueing
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of
 from orbit_sdk.contrib.django.defining.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
@@ -220,10 +221,14 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """Set the task's schedule `name`, or delete it for None. See `OrbitTask.set_schedule`."""
         plan = None
         with as_invalid_task(task):
+            scope = tenants.current_scope(self.options)
+            name = scope.name(name)
             if schedule is not None:
+                schedule = replace(schedule, name=name)
                 scheduled = copy_task(task)  # The time zone in DEFAULTS applies only to a task with a schedule.
                 object.__setattr__(scheduled, "schedule", (schedule,))
                 plan = self.plan_of(scheduled, schedule, self.known_policy())
+                plan = replace(plan, task=scope.submission(plan.task))
             change = schedule_change(task.module_path, options_of(task, self), name, plan)
         if self.uses_outbox:
             from orbit_sdk.contrib.django.outbox import schedule_changes
@@ -261,7 +266,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         `task` and `status` each take one value or a list. `before` is the id of the last result of the previous page.
         Raises ConfigError for an invalid argument, and TaskResultDoesNotExist for an unknown `before`.
         """
-        return finding.find_results(self, tag, task, status, before, limit)
+        return finding.find_results(self, self._stored_tag(tag), task, status, before, limit)
 
     async def afind_results(
         self,
@@ -281,7 +286,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         It covers calls that are still in the outbox, but not UNKNOWN tasks or those that are enqueued later.
         Raises ConfigError for an invalid tag, and InvalidRequest for an invalid reason.
         """
-        checked_name(tag, "tag")
+        tag = self._stored_tag(tag)
         check_reason(reason)
         if self.uses_outbox:
             from orbit_sdk.contrib.django.outbox import tag_cancels
@@ -296,6 +301,10 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     async def acancel_all(self, *, tag: str, reason: str | None = None) -> None:
         """The async form of `cancel_all`."""
         await sync_to_async(self.cancel_all)(tag=tag, reason=reason)
+
+    def _stored_tag(self, tag: str) -> str:
+        """Return the tag in the form that the current tenant's tasks have. Raises ConfigError."""
+        return tenants.current_scope(self.options).name(checked_name(tag, "tag"))
 
     # -- Results
 

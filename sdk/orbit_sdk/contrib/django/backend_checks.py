@@ -12,6 +12,7 @@ from django.core.checks import CheckMessage, Error, Warning
 
 from orbit_sdk.contrib.django.defining.options import setting_errors
 from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
+from orbit_sdk.contrib.django.defining.tenants import tenant_function
 from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.building import APP
 from orbit_sdk.contrib.django.server.login_keys import configured_keys
@@ -35,6 +36,7 @@ _OPTIONS = (
     "SCHEDULE_SOURCE",
     "CELERY_APP",
     "QUEUE_LIMITS",
+    "CURRENT_TENANT",
 )
 
 
@@ -93,7 +95,8 @@ def _invalid_values(backend: SendsToOrbit) -> Iterator[str]:
         backend.submit_seconds()
     except ConfigError as error:
         yield str(error)
-    for read_option in (configured_keys, declared_limits):  # They read LOGIN_KEY and QUEUE_LIMITS.
+    # These functions read LOGIN_KEY, QUEUE_LIMITS and CURRENT_TENANT.
+    for read_option in (configured_keys, declared_limits, tenant_function):
         try:
             read_option(options)
         except ConfigError as error:

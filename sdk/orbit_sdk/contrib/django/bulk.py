@@ -11,7 +11,7 @@ from typing import Any
 
 from orbit_sdk.contrib.django import signals
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call
@@ -56,6 +56,8 @@ class _ManyCalls:
         self._options = options_of(task, backend)
         self._definition = submissions.definition_of(task, self._options)
         self._policy = backend.known_policy()
+        with as_invalid_task(task):
+            self._scope = tenants.current_scope(backend.options)
         self._results: list[OrbitTaskResult] = []  # `_prepare` adds one for each call.
 
     def write_to_outbox(self, calls: Calls) -> list[OrbitTaskResult]:
@@ -138,6 +140,7 @@ class _ManyCalls:
         result = building.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
         submissions.check_arguments(self._task, self._backend, result.args, result.kwargs)
         given_key = self._options.key_for(result.args, result.kwargs, submissions.task_parameters(self._task))
+        given_key = self._scope.idempotency_key(given_key)
         key = given_key or (new_outbox_key() if has_reference else new_direct_key())
         reference = reference_of(key) if has_reference else None
         update_result(result, id=reference or "")
@@ -149,7 +152,8 @@ class _ManyCalls:
         options = self._options
         if options.depends_on_arguments:
             options = options.without(_FROM_ARGUMENTS & {field.name for field in fields(options)})
-        return submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
+        template = submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
+        return self._scope.submission(template)
 
     def _submission(self, call: Call) -> SubmitTask:
-        return submissions.submission_of(self._task, call, self._policy, self._options)
+        return self._scope.submission(submissions.submission_of(self._task, call, self._policy, self._options))

@@ -14,7 +14,7 @@ from typing import Any
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.contrib.django import signals
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
@@ -38,17 +38,19 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
         result = building.new_result(task, "", args=args, kwargs=kwargs, alias=backend.alias)
         submissions.check_arguments(task, backend, result.args, result.kwargs)
         with as_invalid_task(task):
+            scope = tenants.current_scope(backend.options)
             given_key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
+        given_key = scope.idempotency_key(given_key)
         if backend.uses_outbox:
-            _write_to_outbox(backend, result, given_key, options)
+            _write_to_outbox(backend, result, given_key, options, scope)
         else:
-            _submit_directly(backend, result, given_key, options)
+            _submit_directly(backend, result, given_key, options, scope)
         signals.send("task_enqueued", type(backend), result)
     return result
 
 
 def _write_to_outbox(
-    backend: SendsToOrbit, result: OrbitTaskResult, given_key: str | None, options: TaskOptions
+    backend: SendsToOrbit, result: OrbitTaskResult, given_key: str | None, options: TaskOptions, scope: tenants.Scope
 ) -> None:
     """Write the call's outbox entry, and fill in `result`. A repeated call gets the earlier call's entry."""
     from orbit_sdk.contrib.django.outbox import batches, entries, tags  # Their models need the app registry.
@@ -56,7 +58,7 @@ def _write_to_outbox(
     key = given_key or entries.new_key()
     reference = entries.reference_of(key)
     call = Call(result.args, result.kwargs, result.task.priority, reference)
-    submission = _submission(backend, result.task, call, options)
+    submission = _submission(backend, result.task, call, options, scope)
     with as_invalid_task(result.task):
         check_submission(submission)  # It raises ConfigError if Orbit would refuse the task.
 
@@ -81,12 +83,12 @@ def _write_to_outbox(
 
 
 def _submit_directly(
-    backend: SendsToOrbit, result: OrbitTaskResult, given_key: str | None, options: TaskOptions
+    backend: SendsToOrbit, result: OrbitTaskResult, given_key: str | None, options: TaskOptions, scope: tenants.Scope
 ) -> None:
     """Submit the call to Orbit, and fill in `result`. A repeated call gets the earlier call's task."""
     key = given_key or new_direct_key()
     call = Call(result.args, result.kwargs, result.task.priority)
-    submission = _submission(backend, result.task, call, options)
+    submission = _submission(backend, result.task, call, options, scope)
     client = backend.client
     seconds = backend.submit_seconds()
     # It caches the queue's ID, with retries while Orbit does not answer.
@@ -104,6 +106,8 @@ def _submit_directly(
         building.read_state(result, accepted.task)  # It copies the task's state into the result.
 
 
-def _submission(backend: SendsToOrbit, task: DjangoTask, call: Call, options: TaskOptions) -> SubmitTask:
+def _submission(
+    backend: SendsToOrbit, task: DjangoTask, call: Call, options: TaskOptions, scope: tenants.Scope
+) -> SubmitTask:
     with as_invalid_task(task):
-        return submissions.submission_of(task, call, backend.known_policy(), options)
+        return scope.submission(submissions.submission_of(task, call, backend.known_policy(), options))

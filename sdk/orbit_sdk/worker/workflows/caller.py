@@ -5,6 +5,7 @@ would make a cycle.
 """
 
 import logging
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Protocol
 
@@ -18,6 +19,7 @@ class CallingTask(Protocol):
     attempt: int
     origin: str | None
     sequence_key: str | None
+    tags: Sequence[str]
 
     @property
     def available_at(self) -> datetime: ...

@@ -13,6 +13,7 @@ from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tags import checked_tags
 from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
 from orbit_sdk.worker.workflows.caller import Caller
+from orbit_sdk.worker.workflows.child_tenants import within_tenant
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
 
 TaskDefinition: TypeAlias = Any  # an App task or a Django task
@@ -71,7 +72,8 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         # Remember how to convert this child's result, for `with_restored_result`.
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides = _overridden_fields(child, options)
-    return replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
+    child = replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
+    return within_tenant(handler, child, parent.task.tags)
 
 
 def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, Any]:

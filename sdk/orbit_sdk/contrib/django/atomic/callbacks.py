@@ -26,6 +26,7 @@ from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.contrib.django.atomic.callees import Attribute, Call, calls_in, value_of
 from orbit_sdk.contrib.django.atomic.escapes import writes_to_outbox
 from orbit_sdk.contrib.django.atomic.holds import Holds
+from orbit_sdk.contrib.django.defining.tenants import defaulting_to_tenant_in
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.internals.django import commit_hooks, runs_commit_hooks, take_commit_hooks
@@ -94,7 +95,7 @@ class Callbacks:
     def _call_early(self, callback: Callback) -> None:
         """Run a callback inside the transaction. As after a commit, its error does not fail the work, but is logged."""
         try:
-            callback()
+            self._call(callback)
         except DatabaseError:  # The transaction is broken, and a retry can succeed.
             raise
         except Exception as error:
@@ -112,12 +113,17 @@ class Callbacks:
         try:
             # `renewed` keeps the remaining rows postponed, however long this callback takes.
             with self._postponed.renewed(), self._connection.execute_wrapper(watch):
-                callback()
+                self._call(callback)
         except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
             self._ctx.log.error(_RAISED, type(error).__name__, exc_info=error)
         if has_written:
             function = _without_arguments(callback)
             self._ctx.log.warning(_CAN_BE_LOST, getattr(function, "__qualname__", type(function).__name__))
+
+    def _call(self, callback: Callback) -> None:
+        """Run a callback. Its calls keep the task's tenant, although the middleware that activates it has ended."""
+        with defaulting_to_tenant_in(self._ctx.task.tags):
+            callback()
 
 
 @singledispatch

@@ -14,6 +14,7 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.db import connections
 
 from orbit_sdk.contrib.django.compat import TaskContext
+from orbit_sdk.contrib.django.defining.tenants import tenant_in
 from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.workflows.step_options import StepRunner
@@ -43,6 +44,11 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
     def __dir__(self) -> list[str]:
         return [*object.__dir__(self), *(name for name in dir(self._context) if not name.startswith("_"))]
+
+    @property
+    def tenant(self) -> str | None:
+        """The ID of the project's tenant that the task belongs to, as text, or None. See the option CURRENT_TENANT."""
+        return tenant_in(self._context.tags)
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See `Context.step`. In an async task, a plain function runs outside the event loop, so it can use the ORM."""

@@ -9,11 +9,12 @@ from typing import Any
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.worker.workflows.child_tenants import within_tenant
 from orbit_sdk.worker.workflows.children import result_of_child, submission_of_child
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
@@ -31,7 +32,12 @@ def _submission(
     return submission if task.priority else replace(submission, priority=None)
 
 
-# The worker calls these two generic functions to submit a child and to convert its stored result. Importing this module
+def _within_tenant(task: DjangoTask, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
+    return tenants.scope_of_child(task.get_backend().options, parent_tags).submission(child)
+
+
+# The worker calls these generic functions to submit a child and to convert its stored result. Importing this module
 # adds their implementations for Django tasks.
 submission_of_child.register(compat.Task, _submission)
+within_tenant.register(compat.Task, _within_tenant)
 result_of_child.register(compat.Task, lambda task, result: types_of(task).result(result))

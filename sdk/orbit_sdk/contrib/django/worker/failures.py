@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.on_failure import details_for, follower_of
 from orbit_sdk.contrib.django.defining.payloads import declared_task, read_payload
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
+from orbit_sdk.contrib.django.defining.tenants import following
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
@@ -186,8 +187,8 @@ class FailedTasks:
         kwargs = {name: details[name] for name in details_for(task, follower)} | kwargs
         follower = follower.using(key=failure.key, sensitive=failure.sensitive or None, tags=inherited(failure.tags))
         # The arguments are not checked against the signature: nobody would see that TypeError, whereas a follower that
-        # fails can be replayed. `inheriting` puts the restore token on the submission.
-        with unchecked_arguments(), inheriting(failure.restore_token):
+        # fails can be replayed. `inheriting` puts the restore token on the submission, and `following` the tenant.
+        with unchecked_arguments(), inheriting(failure.restore_token), following(failure.key, failure.tags):
             follower.enqueue(*args, **kwargs)
 
 

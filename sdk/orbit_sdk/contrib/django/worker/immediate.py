@@ -22,6 +22,7 @@ from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call
 from orbit_sdk.contrib.django.defining.submissions import task_parameters
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
+from orbit_sdk.contrib.django.defining.tenants import current_scope
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.worker.execution import run_attempt
@@ -130,6 +131,7 @@ def enqueue(
     options = options_of(task, backend)
     with as_invalid_task(task):
         tags = options.tags_for(result.args, result.kwargs, task_parameters(task))
+        tags = current_scope(backend.options).tags(tags)
     building.set_tags(result, tags)
     needs_orbit = task.takes_context or backend.options.get("MIDDLEWARE") or options.atomic
     if not needs_orbit:

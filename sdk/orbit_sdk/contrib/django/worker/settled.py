@@ -30,6 +30,7 @@ from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
 from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.contrib.django.defining.tenants import following
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of, orbit_backends
 from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.models import FeedPosition
@@ -182,7 +183,11 @@ class SettledTasks:
         if follower is not None:
             task, args, kwargs, payload = follower
             # `inheriting` tells Orbit if the follower may already have run before a restore from a backup.
-            with masking(payload, when=bool(task.sensitive)), inheriting(restore_token_of(settled)):
+            with (
+                masking(payload, when=bool(task.sensitive)),
+                inheriting(restore_token_of(settled)),
+                following(follower_key(event), settled.tags),
+            ):
                 _enqueue(task, args, kwargs)
 
     def _follower(self, event: Event, settled: Task) -> tuple[OrbitTask, list[Any], dict[str, Any], object] | None:

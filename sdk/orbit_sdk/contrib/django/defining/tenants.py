@@ -1,0 +1,198 @@
+"""Keeps the tasks of a project's own tenants apart, for the backend option `CURRENT_TENANT`.
+
+These are the project's customers, not Orbit's tenants. A tenant's task has the tag `tenant:ID`, which Orbit passes on
+to its children, replays and follow-up tasks. Its keys and its other tags begin with the *prefix* `tenant:ID/`.
+
+These formats must never change: during a deploy, two versions of the SDK must give one call the same keys.
+"""
+
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from typing import Any
+from uuid import UUID
+
+from django.utils.module_loading import import_string
+
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import NAME_LENGTH_MAX
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.tags import TAGS_MAX
+
+# An ID becomes part of idempotency keys, so it has only their characters. A slash would make the prefix ambiguous.
+_TAG = re.compile(r"tenant:([!-.0-~]{1,64})")
+_ID_RULE = "None, an integer, a UUID, or 1 to 64 printable ASCII characters without spaces or slashes"
+_KEY_FIELDS = ("resource_key", "fairness_key", "unique_key", "sequence_key")
+
+
+class Scope:
+    """Adapts the names in a call to its tenant. This class is for a backend without the option, and changes nothing."""
+
+    def name(self, name: str) -> str:
+        """Return a key, a tag or a schedule's name as Orbit stores it."""
+        return name
+
+    def idempotency_key(self, key: str | None) -> str | None:
+        """Return the call's idempotency key as Orbit stores it, if the call has one."""
+        return key
+
+    def tags(self, tags: Collection[str]) -> tuple[str, ...]:
+        """Return the tags that the call is submitted with. Raises ConfigError."""
+        return tuple(tags)
+
+    def submission(self, submission: SubmitTask) -> SubmitTask:
+        """Return the submission with the keys and tags that Orbit stores. Raises ConfigError."""
+        return submission
+
+
+class _WithoutTenant(Scope):
+    """The scope of a call that belongs to no tenant, on a backend that has the option."""
+
+    def tags(self, tags: Collection[str]) -> tuple[str, ...]:
+        # A worker would run the task for the tenant in the tag, although its keys have no prefix.
+        if (tenant := tenant_in(tags)) is not None:
+            raise ConfigError(f"tags cannot name the tenant {tenant!r}: activate that tenant for the call instead")
+        return tuple(tags)
+
+    def submission(self, submission: SubmitTask) -> SubmitTask:
+        self.tags(submission.tags)  # This only validates them.
+        return submission
+
+
+@dataclass(frozen=True)
+class _FollowUp:
+    """What Orbit gives an `on_failure` or `on_settled` task. Neither gets a prefix."""
+
+    key: str  # The server recognizes a follow-up task by the form of its idempotency key.
+    tags: Collection[str]  # those of the task that it follows
+
+
+@dataclass(frozen=True)
+class _OfTenant(Scope):
+    """The scope of a tenant's call."""
+
+    tenant: str
+    follow_up: _FollowUp | None = None
+
+    def name(self, name: str) -> str:
+        tag = _tag_of(self.tenant)
+        # A name that was read from a task, as in `using(tags=context.tags)`, has the prefix already.
+        if name == tag or name.startswith(f"{tag}/"):
+            return name
+        prefixed = f"{tag}/{name}"
+        return prefixed if len(prefixed) <= NAME_LENGTH_MAX else f"{tag}/{reference_of(name)}"
+
+    def idempotency_key(self, key: str | None) -> str | None:
+        is_follow_up_key = self.follow_up is not None and key == self.follow_up.key
+        return key if key is None or is_follow_up_key else self.name(key)
+
+    def tags(self, tags: Collection[str]) -> tuple[str, ...]:
+        inherited = () if self.follow_up is None else self.follow_up.tags
+        names = [tag if tag in inherited else self.name(tag) for tag in tags]
+        stored = list(dict.fromkeys([_tag_of(self.tenant), *names]))
+        if len(stored) > TAGS_MAX:
+            droppable = [tag for tag in stored[1:] if tag in inherited]
+            if not droppable:
+                raise ConfigError(f"tags must have at most {TAGS_MAX - 1} different tags beside that of the tenant")
+            stored.remove(droppable[-1])
+        return tuple(stored)
+
+    def submission(self, submission: SubmitTask) -> SubmitTask:
+        changes: dict[str, Any] = {"tags": self.tags(submission.tags)}
+        for field in _KEY_FIELDS:
+            if (key := getattr(submission, field)) is not None:
+                changes[field] = self.name(key)
+        debounce = submission.debounce
+        if debounce is not None and isinstance(debounce.key, str):
+            changes["debounce"] = replace(debounce, key=self.name(debounce.key))
+        return replace(submission, **changes)
+
+
+_follow_up: ContextVar[_FollowUp | None] = ContextVar("orbit_follow_up", default=None)
+_default_tenant: ContextVar[str | None] = ContextVar("orbit_default_tenant", default=None)
+
+
+def current_scope(settings: Mapping[str, Any]) -> Scope:
+    """Return the scope of a call that is made now. `settings` are the backend's OPTIONS. Raises ConfigError."""
+    function = tenant_function(settings)
+    if function is None:
+        return Scope()
+    follow_up = _follow_up.get()
+    if follow_up is not None:
+        tenant = tenant_in(follow_up.tags)
+    else:
+        tenant = _active_tenant(function) or _default_tenant.get()
+    return _WithoutTenant() if tenant is None else _OfTenant(tenant, follow_up)
+
+
+def scope_of_child(settings: Mapping[str, Any], parent_tags: Iterable[str]) -> Scope:
+    """Return the scope of a child: its parent's, or the current one if the parent has no tenant. Raises ConfigError."""
+    function = tenant_function(settings)
+    of_parent = tenant_in(parent_tags)
+    if function is None or of_parent is None:
+        return current_scope(settings)
+    active = _active_tenant(function)  # It is None in a thread that the parent has started.
+    if active not in (None, of_parent):  # The child would inherit its parent's tag, and so have two tenants.
+        raise ConfigError(f"a task of the tenant {of_parent!r} cannot have a child of {active!r}: use enqueue()")
+    return _OfTenant(of_parent)
+
+
+def tenant_in(tags: Iterable[str]) -> str | None:
+    """Return the ID of the tenant that a task with these tags belongs to, or None."""
+    for tag in tags:
+        if match := _TAG.fullmatch(tag):
+            return match[1]
+    return None
+
+
+@contextmanager
+def following(key: str, tags: Collection[str]) -> Iterator[None]:
+    """Give the follow-up task with this idempotency key the tenant of the task that it follows, which has `tags`."""
+    token = _follow_up.set(_FollowUp(key, tags))
+    try:
+        yield
+    finally:
+        _follow_up.reset(token)
+
+
+@contextmanager
+def defaulting_to_tenant_in(tags: Iterable[str]) -> Iterator[None]:
+    """Give the block's calls the tenant of the task with these tags, unless the project has activated one."""
+    token = _default_tenant.set(tenant_in(tags))
+    try:
+        yield
+    finally:
+        _default_tenant.reset(token)
+
+
+def tenant_function(settings: Mapping[str, Any]) -> Callable[[], object] | None:
+    """Return the function that the option CURRENT_TENANT names, if it is set. Raises ConfigError."""
+    path = settings.get("CURRENT_TENANT")
+    if path is None:
+        return None
+    try:
+        function: Callable[[], object] | None = import_string(path) if isinstance(path, str) else None
+    except ImportError as error:
+        raise ConfigError(f"CURRENT_TENANT: {path!r} cannot be imported: {error}") from error
+    if not callable(function):
+        raise ConfigError(f"CURRENT_TENANT must be the dotted path of a function, not {path!r}")
+    return function
+
+
+def _active_tenant(function: Callable[[], object]) -> str | None:
+    """Call the project's function, and return its tenant's ID as text. Raises ConfigError."""
+    tenant = function()
+    if tenant is None:
+        return None
+    # The text of another object, such as a model instance, need not differ between tenants.
+    is_id = isinstance(tenant, str | int | UUID) and not isinstance(tenant, bool)
+    if not is_id or not _TAG.fullmatch(_tag_of(str(tenant))):
+        raise ConfigError(f"the CURRENT_TENANT function must return {_ID_RULE}, not {tenant!r}")
+    return str(tenant)
+
+
+def _tag_of(tenant: str) -> str:
+    return f"tenant:{tenant}"

@@ -54,6 +54,10 @@ def replay_of(source: Task) -> Task:
     return task(task(source.pk).replayed_as or "")
 
 
+def shown_payload(client: Client, source: Task) -> str:
+    return client.get(address("task.edit-and-replay", source)).context["form"]["payload"].value()
+
+
 def errors(response: Any) -> set[str]:
     assert response.status_code == 200
     return set(response.context["form"].errors)
@@ -151,9 +155,37 @@ class TestEditAndReplay:
         response = send(operator, "task.edit-and-replay", source, payload='{\r\n"to": "ann@example.com", "n": 1.10}')
 
         assert response["Location"] == detail(replay_of(source))
-        assert replay_of(source).payload == '{\n"to": "ann@example.com", "n": 1.10}'
+        assert replay_of(source).payload == '{"to":"ann@example.com","n":1.10}'
         assert task(source.pk).payload == source.payload
         assert audit_data(source) == {"payload_edited": True}
+
+    @pytest.mark.parametrize(
+        "stored",
+        [
+            '{"args":[12345678901234567890.10,1E+2,-0],"kwargs":{"to":"a,  b: {\\"c\\\\","名":"\\u5f20\u2028 "}}',
+            '{ "a" : [ ],\r\n\t"b": [1, {}] }',
+            json.dumps([0] * (PAYLOAD_BYTES_MAX // 2 - 1), separators=(",", ":")),
+        ],
+        ids=["exact values", "own whitespace", "too large to indent"],
+    )
+    def test_a_payload_that_is_submitted_as_shown_is_unchanged(self, world: World, operator: Client, stored: str):
+        source = world.failed(payload=stored)
+        shown = shown_payload(operator, source)
+        assert len(shown.encode()) <= PAYLOAD_BYTES_MAX
+
+        send(operator, "task.edit-and-replay", source, payload=shown.replace("\n", "\r\n"))
+
+        assert replay_of(source).payload == stored
+        assert audit_data(source) == {}
+
+    def test_the_payload_is_indented_only_in_the_form(self, world: World, operator: Client):
+        source = world.failed(payload='{"args":[1.10],"kwargs":{"to":"a, b"}}')
+        shown = shown_payload(operator, source)
+        assert shown == '{\n  "args": [\n    1.10\n  ],\n  "kwargs": {\n    "to": "a, b"\n  }\n}'
+
+        send(operator, "task.edit-and-replay", source, payload=shown.replace("a, b", "a,  b"))
+
+        assert replay_of(source).payload == '{"args":[1.10],"kwargs":{"to":"a,  b"}}'
 
     def test_the_operator_must_choose_what_happens_to_recorded_steps(self, order: Task, operator: Client):
         response = send(operator, "task.edit-and-replay", order)

@@ -30,7 +30,7 @@ def test_a_task_is_submitted_by_hand_and_replayed_with_an_edited_payload(world: 
     page.get_by_role("button", name="Edit and replay").click()
     page.wait_for_selector("text=The task was replayed")
 
-    assert task(task(submitted.pk).replayed_as).payload == '{"to": "ann@example.com"}'
+    assert task(task(submitted.pk).replayed_as).payload == '{"to":"ann@example.com"}'
     assert page.faults == []
 
 

@@ -54,6 +54,11 @@ def pretty_print(text: str) -> str:
     return "".join(parts)
 
 
+def compact(text: str) -> str:
+    """Return the same tokens without any whitespace between them."""
+    return "".join(TOKEN.findall(text))
+
+
 def highlighted(text: str) -> SafeString:
     """Return the indented text as HTML with syntax highlighting."""
     return mark_safe(TOKEN.sub(_colored, pretty_print(text)))  # noqa: S308 - everything but whitespace is escaped

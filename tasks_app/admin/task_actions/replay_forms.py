@@ -19,6 +19,7 @@ from tasks_app.admin.forms.actions import ReasonForm, StrOrPromise
 from tasks_app.admin.task_actions.task_forms import (
     BoundedJson,
     check_priority,
+    indent_stored_json,
     lacks_celery_message,
     listed,
     open_step,
@@ -145,16 +146,16 @@ def _call_format(payload: str) -> dict[str, str] | None:
 class EditAndReplayForm(ReplayForm):
     """Adds an editable payload. If its format no longer matches the original call's, the operator must confirm that."""
 
-    prefilled = ("payload",)
     preselects_steps = False  # Only the operator knows whether the recorded results are valid for the new payload.
 
-    payload = BoundedJson(label=_("Payload (JSON)"), bytes_max=limits.PAYLOAD_BYTES_MAX, rows=10)
+    payload = BoundedJson(label=_("Payload (JSON)"), bytes_max=limits.PAYLOAD_BYTES_MAX, rows=16)
     other_format = forms.BooleanField(
         label=_("The handler accepts this different format."), required=False, widget=UnfoldBooleanWidget
     )
 
     def prepare(self) -> None:
         super().prepare()
+        indent_stored_json(self, "payload", self.target.payload)
         self._format = _call_format(self.target.payload)
         if self._format is not None:
             self.fields["payload"].help_text = _("The task’s arguments are in args and kwargs. Edit only those values.")

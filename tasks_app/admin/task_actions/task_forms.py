@@ -4,13 +4,14 @@ import json
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from django import forms
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from unfold.widgets import UnfoldAdminTextareaWidget
 
+from tasks_app.admin.display.json_viewer import compact, pretty_print
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import FormData, StrOrPromise
 from tasks_app.domain.operators.rights import Operator
@@ -36,12 +37,24 @@ class BoundedJson(fields.Json):
         attrs = {"rows": rows, "spellcheck": "false", "class": "orbit-mono"}
         super().__init__(widget=UnfoldAdminTextareaWidget(attrs=attrs), **kwargs)
         self._bytes_max, self._depth_max = bytes_max, JSON_DEPTH_MAX - level
+        self._stored: str | None = None
+
+    def edit(self, stored: str, *, shown: str | None = None) -> str:
+        """Makes the field edit a stored document, and returns its initial value: `shown` or the document, indented.
+
+        A document that would exceed the size limit if indented is returned as it is, so that the form can be submitted.
+        """
+        self._stored = stored
+        text = stored if shown is None else shown
+        indented = pretty_print(text)
+        return indented if len(indented.encode()) <= self._bytes_max else text
 
     def clean(self, value: Any) -> str | None:
         text = super().clean(value)
         if text is None:
             return None
         text = text.replace("\r\n", "\n")  # Browsers send line breaks as CRLF. In JSON, they occur only between values.
+        text = self._without_indentation(text)
         size = len(text.encode())
         if size > self._bytes_max:
             message = _("This value has %(size)s bytes. The limit is %(limit)s.")
@@ -52,6 +65,25 @@ class BoundedJson(fields.Json):
             message = _("This value must not be nested deeper than %(limit)s levels.")
             raise forms.ValidationError(message % {"limit": self._depth_max}) from error
         return text
+
+    def _without_indentation(self, text: str) -> str:
+        """Undoes the indentation of `edit`. A text that differs from the stored one only in whitespace is unchanged."""
+        if self._stored is None:
+            return text
+        compacted = compact(text)
+        if compacted == compact(self._stored):
+            return self._stored
+        # Lists and searches recognize a Celery message by a piece of its compact text.
+        return compacted if "\n" in text else text
+
+
+def indent_stored_json(form: forms.Form, name: str, stored: str) -> None:
+    """Shows a stored document indented in the form's `BoundedJson` field, unless the field has another initial value.
+
+    It has one if the form is shown again with the operator's edits. That value is indented too.
+    """
+    field = cast(BoundedJson, form.fields[name])
+    form.initial[name] = field.edit(stored, shown=form.initial.get(name))
 
 
 def check_priority(priority: int | None, namespace: Namespace) -> None:

@@ -4,15 +4,19 @@ import json
 from urllib.parse import quote_plus
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from tasks_app.admin.lists import paging, search
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
-from tasks_app.models import Task
+from tasks_app.domain.reports import tag_counts
+from tasks_app.models import Task, TaskTag
 from tasks_app.states import TaskState
-from tests.admin.world import TASKS, World, detail
+from tests.admin.world import TASKS, World, detail, send
 from tests.support.admin.bulk import confirmation, kept, run_operations
 from tests.support.admin.lists import csv_rows, found
+from tests.support.domain.snoozes import snooze
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import make_tenant
 
@@ -68,3 +72,51 @@ def test_a_large_tag_is_listed_however_many_tasks_lie_between(world: World, view
 def test_a_key_with_the_same_text_hides_no_tagged_task(world: World, viewer):
     keyed, tagged = world.ready(key="order:22"), world.ready(tags=("order:22",))
     assert found(viewer, "?q=order:22") == [tagged.pk, keyed.pk]
+
+
+def totals(client, query: str) -> dict[str, str | None]:
+    return {str(tab.label): tab.total for tab in client.get(TASKS + query).context["tabs"]}
+
+
+@pytest.mark.parametrize("is_outdated", [False, True], ids=["current rows", "rows of an older server"])
+def test_each_tab_counts_the_tasks_of_a_tag_that_it_lists(world: World, viewer, operator, is_outdated: bool):
+    world.failed(tags=("other",))
+    send(operator, "task.dismiss", world.failed(tags=(TAG,)))
+    snooze(world.started(tags=(TAG,)))
+    for state in sorted(TaskState, key=lambda state: state is TaskState.READY):  # A ready task would be claimed first.
+        f.in_state(world.tenant, state, tags=(TAG, "other"))
+    foreign = World(make_tenant()).ready(tags=(TAG,))
+    rights.restrict_to_applications(viewer.user.pk, "v", frozenset({world.tenant.application_id}), actor=SYSTEM)
+    if is_outdated:
+        TaskTag.objects.update(final_state="", handler_ref=0)
+
+    for tab in viewer.get(f"{TASKS}{TAGGED}&state__exact=FAILED").context["tabs"]:
+        assert tab.total == str(len(found(viewer, tab.address))) != "0", tab.label
+    assert totals(operator, TAGGED)["Ready"] == "2"
+    assert totals(operator, f"{TAGGED}&namespace__namespace_id__exact={foreign.namespace_id}")["All"] == "1"
+    assert set(totals(operator, "?tag=unused").values()) == {"0"}
+    assert set(totals(operator, f"{TAGGED}&code=BROKEN").values()) == {None}
+
+
+def test_a_count_that_stopped_at_a_limit_says_so(world: World, viewer, monkeypatch):
+    monkeypatch.setattr(tag_counts, "ENTRIES_MAX", 3)
+    monkeypatch.setattr(tag_counts, "INSPECTED_MAX", 2)
+    for state in [TaskState.SUCCEEDED] * 3 + [TaskState.FAILED] * 3 + [TaskState.RUNNING] + [TaskState.READY] * 2:
+        f.in_state(world.tenant, state, tags=(TAG,))
+
+    shown = totals(viewer, TAGGED)
+
+    assert [shown[tab] for tab in ("All", "Succeeded", "Failed", "Canceled")] == ["9", "3", "3", "0"]
+    assert [shown[tab] for tab in ("Running", "Ready", "Retrying", "Dead letters")] == ["1+", "1+", "0+", "2+"]
+    monkeypatch.setattr(tag_counts, "ENTRIES_MAX", 2)
+    shown = totals(viewer, TAGGED)
+    assert [shown[tab] for tab in ("All", "Succeeded", "Canceled")] == ["6+", "2+", "0"]
+
+
+def test_the_counts_of_a_tag_take_two_queries_for_any_number_of_namespaces(database):
+    namespace_ids = [World(make_tenant()).ready(tags=(TAG,)).namespace_id for _ in range(3)]
+
+    with CaptureQueriesContext(connection) as captured:
+        assert tag_counts.of_tag(namespace_ids, TAG).total == (3, False)
+
+    assert len(captured) <= 2

@@ -1,5 +1,6 @@
 """Builds the tabs of the task list, and counts their tasks."""
 
+from collections.abc import Sequence, Set
 from typing import Any, Final, NamedTuple
 
 from django.db.models import Q
@@ -8,15 +9,17 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.access.tenant_scope import filter_by_tenant
 from tasks_app.admin.lists.paging import KeysetChangeList
+from tasks_app.admin.tasks.task_tags import TagFilter, namespaces_with_tag
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter
 from tasks_app.databases.index_hints import using_index
-from tasks_app.domain.reports import queue_waits
+from tasks_app.domain.reports import queue_waits, tag_counts
 from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED, TaskState
 
+_NAMESPACE_FILTER: Final = "namespace__namespace_id__exact"
 _QUEUE_FILTER: Final = "queue__queue_id__exact"
 # URL parameter -> lookup on queues
-_OWNER_FILTERS: Final = {"namespace__namespace_id__exact": "namespace_id__in", _QUEUE_FILTER: "queue_id__in"}
+_OWNER_FILTERS: Final = {_NAMESPACE_FILTER: "namespace_id__in", _QUEUE_FILTER: "queue_id__in"}
 _TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
 _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
     (_("All"), {}),
@@ -40,20 +43,50 @@ class Tab(NamedTuple):
 
 
 def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
-    """Returns the tabs. They keep the other filters, and have counts if an index alone can answer those."""
+    """Returns the tabs. They keep the other filters, and have counts if an index exists for those."""
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
     # In `get_query_string`, the value None removes a parameter. `kept` are the filters that every tab's link keeps.
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
     kept = change_list.get_filters_params().keys() - cleared.keys()
-    can_count = not change_list.query and kept <= _OWNER_FILTERS.keys()
-    queues = _listed_queues(request) if can_count else {}
-    found = []
-    for label, params in _TABS:
+    totals = _totals(request, change_list.query, kept)
+    return [
+        Tab(label, change_list.get_query_string(cleared | params), params == current, total)
+        for (label, params), total in zip(_TABS, totals, strict=True)
+    ]
+
+
+def _totals(request: HttpRequest, search: str, filters: Set[str]) -> Sequence[str | None]:
+    """Returns the `total` of each tab for a list with this search term and these filter parameters."""
+    if search:
+        return [None] * len(_TABS)
+    tag = request.GET.get(TagFilter.parameter_name, "").strip()
+    if tag and filters <= {TagFilter.parameter_name, _NAMESPACE_FILTER}:
+        counts = tag_counts.of_tag(namespaces_with_tag(request, tag), tag)
+        return [_tag_total(params, counts) for _label, params in _TABS]
+
+    queues = _listed_queues(request) if filters <= _OWNER_FILTERS.keys() else {}
+    totals = []
+    for _label, params in _TABS:
         # The index of dead letters has no column for the queue, so it cannot count those of one queue.
-        is_counted = queues and not (_QUEUE_FILTER in kept and params.get("attention") == "DEAD")
-        total = queue_waits.count_text(_count(params, queues)) if is_counted else None
-        found.append(Tab(label, change_list.get_query_string(cleared | params), params == current, total))
-    return found
+        is_counted = queues and not (_QUEUE_FILTER in filters and params.get("attention") == "DEAD")
+        totals.append(queue_waits.count_text(_count(params, queues)) if is_counted else None)
+    return totals
+
+
+def _tag_total(params: dict[str, str], counts: tag_counts.TagCounts) -> str:
+    """Formats the number of a tag's tasks in the tab with these URL parameters."""
+    match params:
+        case {"question": "retrying"}:
+            count = counts.retrying
+        case {"question": "held"}:
+            count = counts.in_states(LEASED)
+        case {"attention": "DEAD"}:
+            count = counts.dead_letters
+        case {"state__exact": state} | {"attention": state}:  # The remaining `attention`, UNKNOWN, is also a state.
+            count = counts.by_state[state]
+        case _:
+            count = counts.total
+    return f"{count.tasks:,}+" if count.is_minimum else f"{count.tasks:,}"
 
 
 def _listed_queues(request: HttpRequest) -> dict[str, str]:

@@ -86,7 +86,7 @@ class TaggedTasks:
         wanted = _filtered_states(self._request).intersection(states)
         is_unknown_handler = bool(handler) and not handler_refs
         if wanted and not is_unknown_handler:
-            for namespace_id in self._namespace_ids():
+            for namespace_id in namespaces_with_tag(self._request, self._tag):
                 # These are the index ranges that hold the matches. An empty list of states or handlers means all.
                 seeks = tags.seeks(namespace_id, self._tag, () if wanted == set(TaskState) else wanted, handler_refs)
                 found.update(tags.task_ids(seeks, id_range, direction, count))
@@ -97,12 +97,13 @@ class TaggedTasks:
         task_ids = self.after(cursor=None, ascending=True, count=search.INLINE_MAX + 1, states=states)
         return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
 
-    def _namespace_ids(self) -> list[str]:
-        """Returns the listed namespaces in which some task has the tag."""
-        listed = task_filters.listed_namespace_ids(self._request)
-        namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(self._request) if listed is None else listed)
-        rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=self._tag).order_by("task_id")
-        return list(namespaces.filter(IsNull(Subquery(rows.values("task_id")[:1]), False)).values_list("pk", flat=True))
+
+def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
+    """Returns the listed namespaces in which some task has the tag."""
+    listed = task_filters.listed_namespace_ids(request)
+    namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(request) if listed is None else listed)
+    rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=tag).order_by("task_id")
+    return list(namespaces.filter(IsNull(Subquery(rows.values("task_id")[:1]), False)).values_list("pk", flat=True))
 
 
 def _filtered_states(request: HttpRequest) -> set[TaskState]:

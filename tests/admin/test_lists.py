@@ -227,6 +227,7 @@ def test_the_scopes_of_credentials_name_their_queues(world: World, administrator
 
 def test_the_task_list_has_no_empty_column(world: World, viewer):
     optional = {"details", "run_time"}
+    world.worker_session()
     world.ready()
     assert optional.isdisjoint(listed(viewer).list_display)
     world.failed()

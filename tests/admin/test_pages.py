@@ -158,7 +158,7 @@ class TestStartPage:
 
     def test_a_user_without_view_permission_gets_no_notice(self, world: World, client_of):
         world.unknown()
-        about_queues = {"starving", "full", "paused", "stranded", "snapshots"}
+        about_queues = {"starving", "full", "paused", "held", "held_keys", "stranded", "snapshots"}
         assert self.tiles(client_of(rights=("view_queue",))).keys() == about_queues
 
     def test_counts_stop(self, world: World, monkeypatch):

@@ -216,6 +216,7 @@ def test_active_filters_are_named_and_can_be_removed(world: World, viewer):
 
 def test_a_row_leads_with_handler_and_key_and_says_what_the_task_waits_for(world: World, viewer):
     world.waiting()
+    world.worker_session(handlers='[["send_receipt", "1"]]')
     world.ready(handler="send_receipt", key="order-4711")
     table = viewer.get(TASKS).text.partition('id="result_list"')[2]
     words = " ".join(unescape(re.sub(r"<[^>]*>", " ", table)).split())

@@ -82,6 +82,14 @@ def overflow(page: Any) -> int:
     return int(page.evaluate("document.documentElement.scrollWidth - document.documentElement.clientWidth"))
 
 
+def clipped(page: Any, selector: str) -> list[str]:
+    """The texts of the matching elements whose content is wider or taller than their box."""
+    is_clipped = "box.scrollWidth > box.clientWidth + 1 || box.scrollHeight > box.clientHeight + 1"
+    script = f"boxes => boxes.filter(box => {is_clipped}).map(box => box.innerText)"
+    assert page.locator(selector).count()
+    return list(page.eval_on_selector_all(selector, script))
+
+
 def enter(page: Any, username: str, password: str) -> None:
     page.goto("/admin/")
     page.fill("input[name=username]", username)

@@ -3,8 +3,12 @@
 import pytest
 
 from tasks_app.models import Task
+from tasks_app.rules.attempt_items import Hold
+from tasks_app.rules.retries import RetryPolicy
 from tests.admin.world import TASKS, World, detail
-from tests.browser.conftest import overflow
+from tests.browser.conftest import clipped, overflow
+from tests.support.domain.snoozes import snooze
+from tests.tasks_app import factories as f
 
 pytestmark = pytest.mark.slow
 
@@ -34,3 +38,17 @@ def test_a_hold_is_shown_and_lifted(world: World, log_in, picture, width, langua
     page.wait_for_url(f"**{detail(queue)}")
 
     assert world.queue().held_until is None
+
+
+@pytest.mark.parametrize("tags", [(), ("mailing:7",)], ids=["untagged", "tagged"])
+def test_a_row_shows_the_whole_time_of_a_wait(world: World, log_in, picture, tags):
+    snoozed, retried = world.started(tags=tags), world.started(tags=tags, retry=RetryPolicy.safe())
+    f.finish(retried, f.Report.FAILED, retry_after_ms=3_600_000)
+    snooze(snoozed, Hold.QUEUE)
+    world.ready(tags=tags)
+
+    for width, language in (("desktop", "en"), ("phone", "zh-hans")):
+        page = log_in("operator", TASKS, width=width, language=language)
+        picture(page, f"hold-times-{width}-{len(tags)}")
+        assert clipped(page, "[class*=field-details] .orbit-line-main .orbit-clip") == []
+        assert overflow(page) == 0

@@ -19,10 +19,10 @@ from tasks_app.admin.access.tenant_scope import application_ids
 from tasks_app.admin.dashboard import getting_started, space
 from tasks_app.admin.dashboard.overview import overview
 from tasks_app.admin.dashboard.trend import current_trend
-from tasks_app.admin.display.columns import relative_time
+from tasks_app.admin.display.columns import exact_time, relative_time
 from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.reports import attention, halts, snapshots
+from tasks_app.domain.reports import attention, halts, holds, snapshots
 from tasks_app.domain.reports.attention import AttentionSummary, Tenants
 from tasks_app.instants import to_datetime
 
@@ -72,6 +72,10 @@ add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_ap
 add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")
 add_tile("paused", _("Paused queues"), attention.paused_queues, _QUEUE, "?paused__exact=1")
+add_tile("held", _("Queues on hold"), holds.held_queues, _QUEUE, "?held=1")
+add_tile(
+    "held_keys", _("Fairness keys on hold"), holds.held_keys, _QUEUE, "?held=1", url="tasks_app_fairnesskey_changelist"
+)
 add_tile(
     "functions",
     _("Paused task functions"),
@@ -96,6 +100,8 @@ _EXPLANATIONS: Final = {
     "starving": _("Due tasks of these priorities have waited too long for a worker."),
     "full": _("These queues have reached their limit of running or unfinished tasks."),
     "paused": _("These queues accept tasks but do not start them."),
+    "held": _("A snoozed task keeps the other tasks of these queues from starting. Each hold ends by itself."),
+    "held_keys": _("A snoozed task keeps the other tasks with these keys from starting. Each hold ends by itself."),
     "functions": _("Tasks of these functions are accepted but not started."),
     "late": _("Scheduled tasks, timeouts or plans were not processed on time. Check that a node runs maintenance."),
     "webhooks": _("Deliveries to these webhooks keep failing."),
@@ -143,6 +149,7 @@ def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
         "is_clear": need.count == 0,
         "oldest": age(need.oldest_at),
         "newest": age(need.latest[-1] if need.latest and need.count > 1 else None),
+        "until": "" if need.ends_at is None else exact_time(to_datetime(need.ends_at)),
         "names": need.names[:NAMES_SHOWN],
         "more_names": max(0, len(need.names) - NAMES_SHOWN),
         "address": reverse(tile.url_name) + tile.query,

@@ -26,7 +26,7 @@ from unfold.contrib.filters.admin import DropdownFilter, TextFilter
 
 from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.display.columns import relative_text
-from tasks_app.admin.lists.paging import scan_of
+from tasks_app.admin.lists.paging import mark_indexed, scan_of
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor
@@ -168,6 +168,21 @@ class OnlyFilter(admin.SimpleListFilter):
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
         return queryset.filter(self.condition)
+
+
+class HeldFilter(OnlyFilter):
+    """Finds the queues or fairness keys that a snoozed task has put on hold."""
+
+    title = _("On hold")
+    parameter_name = "held"
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if self.value():
+            mark_indexed(request)  # The list then searches all rows, and so has every hold that the dashboard counts.
+        return super().queryset(request, queryset)
+
+    def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        return queryset.filter(held_until__gt=database_now_us())
 
 
 class DeletedFilter(admin.SimpleListFilter):

@@ -14,6 +14,7 @@ from django.utils.translation import gettext as _
 
 from tasks_app.admin.display.columns import exact_time
 from tasks_app.domain.tasks.ordering.sequences import is_behind
+from tasks_app.domain.tasks.queries.ready_reasons import explain_ready
 from tasks_app.domain.tasks.queries.wait_reasons import Reason, Waiting
 from tasks_app.instants import parse_rfc3339, to_datetime
 from tasks_app.models import Attempt, Task, Wait
@@ -26,10 +27,7 @@ def sentence(waiting: Waiting) -> str:
     """Says what keeps the task from starting, and when that will change."""
     if waiting.reason is Reason.WAITS:  # The task is suspended.
         return _suspension(waiting.detail)
-    detail = dict(waiting.detail)
-    for name, value in detail.items():
-        if name.endswith("_at") and isinstance(value, int):
-            detail[name] = exact_time(to_datetime(value))
+    detail = _with_exact_times(waiting.detail)
     paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
     texts = {
         Reason.NOT_DUE: _("Scheduled to start at %(available_at)s."),
@@ -58,6 +56,16 @@ def sentence(waiting: Waiting) -> str:
     return texts[waiting.reason] % detail
 
 
+def phrases(tasks: Sequence[Task]) -> dict[str, str]:
+    """Maps the ID of each task that waits for more than its turn to a short phrase that says what it waits for."""
+    return waiting_for(tasks) | held_back_by(tasks)
+
+
+def held_back_by(tasks: Sequence[Task]) -> dict[str, str]:
+    """Maps the ID of each READY task that cannot start to a short form of the reason on its page."""
+    return {task_id: _ready_phrase(waiting) for task_id, waiting in explain_ready(tasks).items()}
+
+
 def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
     """Maps the ID of each SCHEDULED task to a short phrase that says what it waits for. Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED]
@@ -75,6 +83,38 @@ def suspended_ids(tasks: Sequence[Task]) -> set[str]:
     attempts = {task.task_id: task.attempts for task in scheduled if task.attempts}
     waits = Wait.objects.filter(pk__in=list(attempts)).values_list("pk", "attempt")
     return {task_id for task_id, attempt in waits if attempt == attempts[task_id]}
+
+
+def _with_exact_times(detail: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the details of a reason, with its times formatted for display."""
+    formatted = dict(detail)
+    for name, value in detail.items():
+        if name.endswith("_at") and isinstance(value, int):
+            formatted[name] = exact_time(to_datetime(value))
+    return formatted
+
+
+def _ready_phrase(waiting: Waiting) -> str:
+    """Says in a few words what keeps a READY task from starting."""
+    texts = {
+        Reason.YIELD_DELAY: _("Yielded to a higher priority"),
+        Reason.QUEUE_PAUSED: _("Queue paused"),
+        Reason.HANDLER_PAUSED: _("Task function paused"),
+        Reason.KEY_PAUSED: _("Fairness key paused"),
+        Reason.QUEUE_HELD: _("Queue on hold until %(next_at)s"),
+        Reason.KEY_HELD: _("Fairness key on hold until %(next_at)s"),
+        Reason.NO_COMPATIBLE_WORKER: _("No worker can run it"),
+        Reason.KEY_LIMIT: _("Fairness key at its concurrency limit"),
+        Reason.KEY_START_RATE: _("Fairness key at its start rate"),
+        Reason.APPLICATION_LIMIT: _("Application at its concurrency limit"),
+        Reason.QUEUE_LIMIT: _("Queue at its concurrency limit"),
+        Reason.RESOURCE_KEY: _("Resource key in use"),
+        Reason.START_RATE: _("Start rate reached"),
+        Reason.NO_FREE_WORKER: _("All worker slots busy"),
+    }
+    if waiting.reason not in texts:  # The task is ready but not due, as after the database's clock was set back.
+        return sentence(waiting)
+    return texts[waiting.reason] % _with_exact_times(waiting.detail)
 
 
 def _sequence_wait(detail: Mapping[str, Any]) -> str:

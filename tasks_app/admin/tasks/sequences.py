@@ -17,7 +17,7 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import calls
 from tasks_app.admin.display.columns import relative_time
 from tasks_app.admin.forms.actions import operator_of_request
-from tasks_app.admin.tasks.reasons import suspended_ids
+from tasks_app.admin.tasks.reasons import held_back_by, suspended_ids
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
@@ -89,11 +89,13 @@ def _rows(task_ids: Sequence[str], *, may_read: bool) -> dict[str, dict[str, Any
     selected = with_ids(Task, task_ids).prefetch_related("handler", "namespace__application")
     tasks = list(calls.with_payload_start(selected, may_read=may_read))
     suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
+    ready_reasons = held_back_by(tasks)
     return {
         task.pk: {
             "task": task,
             "call": call,
             "state": state_badge(task, is_suspended=task.pk in suspended),
+            "held_back_by": ready_reasons.get(task.pk),
             "error": error_summary(task) if may_read else task.error_code,
         }
         for task, call in calls.with_calls(tasks)

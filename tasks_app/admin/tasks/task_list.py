@@ -148,7 +148,7 @@ class TaskList(OrbitModelAdmin):
     def complete(self, rows: list[Any]) -> None:
         """Sets the attributes that the columns need from other tables: each task's key, and what it waits for."""
         keys = idempotency_keys([task.task_id for task in rows])
-        waits = reasons.waiting_for(rows)  # task ID -> a phrase that says what a SCHEDULED task waits for
+        waits = reasons.phrases(rows)  # task ID -> a phrase that says what a SCHEDULED or READY task waits for
         suspended = reasons.suspended_ids(rows)
         waits |= list_details(rows)  # task ID -> a phrase about an UNKNOWN task
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
@@ -232,7 +232,8 @@ def _details(task: Any, *, message: str) -> SafeString:
     is_reserved = task.state == TaskState.RESERVED
     reason = str(_("Offered to a worker, not started yet")) if is_reserved else task.waiting_for
     if reason:
-        return columns.two_lines(reason, ": ".join(filter(None, (task.error_code, message))))
+        lines = columns.two_lines(reason, ": ".join(filter(None, (task.error_code, message))))
+        return format_html('<span class="orbit-reason">{}</span>', lines)
     return columns.two_lines(task.error_code, message)
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
+from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.base import OrbitModelAdmin, Route
@@ -35,6 +36,7 @@ from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
 from tasks_app.domain.tasks.queries import wait_reasons
+from tasks_app.domain.tasks.queries.wait_reasons import Reason, Waiting
 from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
@@ -136,9 +138,8 @@ class TaskPage(OrbitModelAdmin):
             "submitted_key": key,
             **_name(target, key, may_read=may_read),
             "elapsed": elapsed_text((target.finished_at or now) - target.created_at),
-            "why": None if why is None else reasons.sentence(why),
-            "is_held_by_key": why is not None and why.reason in reasons.FAIRNESS_KEY_REASONS,
-            "key_page": target.fairness_key and key_links.page(target.queue_id, target.fairness_key),
+            "why": None if why is None else _wait_notice(target, why),
+            "holds": [] if why is None else _other_holds(target, why),
             "key_tasks": target.fairness_key and key_links.tasks(target.queue_id, target.fairness_key),
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
@@ -202,6 +203,28 @@ class _Tab(NamedTuple):
 class _Document(NamedTuple):
     title: Any
     excerpt: Excerpt | None
+
+
+class _WaitNotice(NamedTuple):
+    """A reason for waiting, with a link to the queue or fairness key on whose page an operator can end it."""
+
+    sentence: str
+    link_label: Any = ""
+    address: str = ""
+
+
+def _wait_notice(task: Task, waiting: Waiting) -> _WaitNotice:
+    sentence = reasons.sentence(waiting)
+    if task.fairness_key is not None and waiting.reason in reasons.FAIRNESS_KEY_REASONS:
+        return _WaitNotice(sentence, _("View the key"), key_links.page(task.queue_id, task.fairness_key))
+    if waiting.reason is Reason.QUEUE_HELD:
+        return _WaitNotice(sentence, _("View the queue"), reverse("admin:tasks_app_queue_change", args=[task.queue_id]))
+    return _WaitNotice(sentence)
+
+
+def _other_holds(task: Task, why: Waiting) -> list[_WaitNotice]:
+    """Returns the holds that apply to a waiting task besides its first reason, such as the one that its snooze set."""
+    return [_wait_notice(task, hold) for hold in wait_reasons.holds_on(task) if hold.reason is not why.reason]
 
 
 def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dict[str, Any]:

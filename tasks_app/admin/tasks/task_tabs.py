@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from tasks_app.admin.display.labels import state_label
-from tasks_app.admin.tasks.reasons import suspended_ids, waiting_for
+from tasks_app.admin.tasks.reasons import phrases, suspended_ids
 from tasks_app.admin.tasks.run_times import run_time_text
 from tasks_app.admin.tasks.task_children import Children, child_caption
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
@@ -53,7 +53,7 @@ _EVENT_LABELS: Final[Mapping[str, Any]] = {
 def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     state = query.get("state") if query.get("state") in TaskState.values else None
     page, tasks = children.page(query.get("page"), state)
-    waits = waiting_for(tasks)  # task ID -> a phrase that says what a SCHEDULED task waits for
+    waits = phrases(tasks)  # task ID -> a phrase that says what a SCHEDULED or READY task waits for
     suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
     rows = [
         {

@@ -52,7 +52,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     tenant_path = "queue__namespace_id"
     list_display = ("name", "shown_queue", "status", "weight", "concurrency_limit", "rate")
     list_select_related = ("queue__namespace__application",)
-    list_filter = (PausedFilter, ("queue", OwnerFilter))
+    list_filter = (PausedFilter, filters.HeldFilter, ("queue", OwnerFilter))
     list_filter_submit = True
     list_before_template = "orbit/fairness_key_list.html"
     search_fields = ("=fairness_key",)

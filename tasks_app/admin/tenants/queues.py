@@ -236,7 +236,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         *("name", "namespace", "status", "due", "longest_wait", "workers"),
         *("running_tasks", "retrying", "unfinished_tasks", "rate"),
     )
-    list_filter = ("paused", FullFilter, filters.DeletedFilter)
+    list_filter = ("paused", filters.HeldFilter, FullFilter, filters.DeletedFilter)
     search_fields = ("=name", "=queue_id")
     search_help_text = _("Exact name or ID")
     hidden_fields = ("parts_folded_at", "held_until", "keys_held_until")

@@ -50,6 +50,7 @@ class AttentionSummary:
     latest: Sequence[int] = ()  # times of the newest `AGED_MAX` items, in order; empty if unknown
     is_minimum: bool = False  # there may be more than `count`
     waiting: int | None = None  # tasks that these items keep from starting, capped like `count`
+    ends_at: int | None = None  # when the last of these items ends by itself
 
     @property
     def count_text(self) -> str:

@@ -5,7 +5,7 @@ The rows are read separately and without locks, so the result may be out of date
 
 import json
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
@@ -16,12 +16,12 @@ from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.limits.gates import Gate
-from tasks_app.domain.limits.key_gates import ClosedReason
+from tasks_app.domain.limits.key_gates import ClosedReason, KeyGate
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.handlers import pause_of
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
-from tasks_app.models import Application, Attempt, Child, Queue, Task, TaskSequence, Wait
+from tasks_app.models import Application, Attempt, Child, HandlerPause, Queue, Task, TaskSequence, Wait
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
 
 AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
@@ -74,6 +74,18 @@ class Worker:
     steps: bool = False  # whether it takes tasks with recorded steps
 
 
+@dataclass(frozen=True, slots=True)
+class ClaimConditions:
+    """What decides whether a due task can be claimed, besides its row and the rows that it refers to."""
+
+    now_us: int
+    pause: HandlerPause | None  # of its handler
+    key_gate: KeyGate | None  # None if it has no fairness key
+    workers: Sequence[Worker] | None  # those that can run it; None if no lookup of workers is registered
+
+
+UsedSlots = Mapping[str | None, tuple[int, int]]  # session ID -> (its leased tasks, the urgent ones among them)
+
 # Returns the connected workers of the given namespaces; set by `workers_app`. Without it no reason mentions workers.
 _workers_of: Callable[..., Sequence[Worker]] | None = None
 
@@ -84,9 +96,14 @@ def register_worker_lookup(lookup: Callable[..., Sequence[Worker]]) -> None:
     _workers_of = lookup
 
 
+def connected_workers(*namespace_ids: str) -> Sequence[Worker] | None:
+    """Returns the connected workers of the namespaces, or None if no lookup of workers is registered."""
+    return None if _workers_of is None else _workers_of(*namespace_ids)
+
+
 def workers_per_queue(*namespace_ids: str) -> Counter[str]:
     """Counts the connected workers that take tasks from each queue of the namespaces."""
-    workers = () if _workers_of is None else _workers_of(*namespace_ids)
+    workers = connected_workers(*namespace_ids) or ()
     return Counter(queue_id for worker in workers for queue_id in worker.queue_ids)
 
 
@@ -105,34 +122,53 @@ def explain(task_id: str) -> Waiting | None:
     if task.sequence_key is not None and sequences.is_behind(task):
         return _by_sequence(task.namespace_id, task.sequence_key)
     now_us = database_now_us()
-    found = _by_time(task, now_us) or _by_pause(task)
+    found = by_time(task, now_us)
+    if found is not None:
+        return found
+    workers = compatible_workers(task, connected_workers(task.namespace_id))
+    found = by_conditions(task, ClaimConditions(now_us, pause_of(task.handler), _key_gate_of(task), workers))
+    if found is not None:
+        return _with_holders(task, found) if found.reason is Reason.RESOURCE_KEY else found
+    return by_slots(task, workers, used_slots(workers or ())) or _behind_others(task)
+
+
+def holds_on(task: Task) -> list[Waiting]:
+    """Returns the current holds of the task's queue and fairness key, even if it waits for something else first."""
+    now_us = database_now_us()
+    holds = [_by_queue_hold(task, now_us)]
+    gate = _key_gate_of(task)
+    if gate is not None and gate.held_until > now_us:
+        holds.append(_key_hold(task, gate))
+    return [hold for hold in holds if hold is not None]
+
+
+def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
+    """Returns the pause, hold, missing worker or limit that keeps a due task from starting, if any.
+
+    It makes no query if the task's handler, queue, namespace, application and resource key are loaded.
+    """
+    now_us, workers = conditions.now_us, conditions.workers
+    found = _by_pause(task, conditions.pause)
     if found is not None:
         return found
 
-    # The fairness key's reason is read once, but its rank depends on what it is: a pause comes before the queue's hold,
-    # a hold comes after it, and a limit or start rate comes after the lack of a compatible worker.
-    by_key = _by_fairness_key(task, now_us)
+    # The rank of the fairness key's reason depends on what it is: a pause comes before the queue's hold, a hold comes
+    # after it, and a limit or start rate comes after the lack of a compatible worker.
+    by_key = _by_fairness_key(task, conditions.key_gate, now_us)
     if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
         return by_key
-    held_until = task.queue.held_until
-    if held_until is not None and held_until > to_datetime(now_us):
-        return Waiting(Reason.QUEUE_HELD, {"next_at": from_datetime(held_until)})
+    queue_hold = _by_queue_hold(task, now_us)
+    if queue_hold is not None:
+        return queue_hold
     if by_key is not None and by_key.reason is Reason.KEY_HELD:
         return by_key
 
-    workers = _compatible_workers(task)
     if workers is not None and not workers:
         return Waiting(Reason.NO_COMPATIBLE_WORKER, _needs_of(task))
-    found = by_key or _by_permits(task, now_us)
-    if found is not None:
-        return found
-    if workers and not _has_free_slot(task, workers):
-        capacity = sum(worker.capacity for worker in workers)
-        return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
-    return _behind_others(task)
+    return by_key or _by_permits(task, now_us)
 
 
-def _by_time(task: Task, now_us: int) -> Waiting | None:
+def by_time(task: Task, now_us: int) -> Waiting | None:
     """Returns the reason of a task that is not due yet, or that a worker has yielded for a while."""
     now = to_datetime(now_us)
     if task.available_at > now:
@@ -148,20 +184,24 @@ def _by_time(task: Task, now_us: int) -> Waiting | None:
     return None
 
 
-def _by_pause(task: Task) -> Waiting | None:
+def _by_pause(task: Task, pause: HandlerPause | None) -> Waiting | None:
     if task.queue.paused:
         return Waiting(Reason.QUEUE_PAUSED, {"pause_reason": task.queue.pause_reason})
-    pause = pause_of(task.handler)
     if pause is not None:
         return Waiting(Reason.HANDLER_PAUSED, {"handler": pause.handler, "pause_reason": pause.reason})
     return None
 
 
-def _compatible_workers(task: Task) -> list[Worker] | None:
-    """Returns the connected workers that can run the task, or None if no lookup of workers is registered."""
-    if _workers_of is None:
+def _by_queue_hold(task: Task, now_us: int) -> Waiting | None:
+    held_until = task.queue.held_until
+    if held_until is None or held_until <= to_datetime(now_us):
         return None
-    return [worker for worker in _workers_of(task.namespace_id) if _can_run(worker, task)]
+    return Waiting(Reason.QUEUE_HELD, {"next_at": from_datetime(held_until)})
+
+
+def compatible_workers(task: Task, workers: Sequence[Worker] | None) -> list[Worker] | None:
+    """Returns those of the `connected_workers` that can run the task."""
+    return None if workers is None else [worker for worker in workers if _can_run(worker, task)]
 
 
 def _needs_of(task: Task) -> dict[str, str]:
@@ -222,17 +262,27 @@ def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
     return detail
 
 
-def _by_fairness_key(task: Task, now_us: int) -> Waiting | None:
+def _key_gate_of(task: Task) -> KeyGate | None:
     key = task.fairness_key
     if key is None:
         return None
     with reading() as tx:
-        gate = key_gates.read(tx, task.queue_id, [key])[key]
+        return key_gates.read(tx, task.queue_id, [key])[key]
+
+
+def _key_hold(task: Task, gate: KeyGate) -> Waiting:
+    return Waiting(Reason.KEY_HELD, {"fairness_key": task.fairness_key, "next_at": gate.held_until})
+
+
+def _by_fairness_key(task: Task, gate: KeyGate | None, now_us: int) -> Waiting | None:
+    if gate is None:
+        return None
+    key = task.fairness_key
     match gate.closed_reason(now_us):
         case ClosedReason.PAUSED:
             return Waiting(Reason.KEY_PAUSED, {"fairness_key": key})
         case ClosedReason.HELD:
-            return Waiting(Reason.KEY_HELD, {"fairness_key": key, "next_at": gate.held_until})
+            return _key_hold(task, gate)
         case ClosedReason.LIMIT:
             detail = {"fairness_key": key, "running": gate.running, "max_running": gate.max_running}
             return Waiting(Reason.KEY_LIMIT, detail)
@@ -252,13 +302,18 @@ def _by_permits(task: Task, now_us: int) -> Waiting | None:
             return Waiting(reason, {"running": gate.running, "max_running": gate.max_running})
     key, limit = task.resource, task.namespace.resource_limit
     if key is not None and key.held >= limit:
-        holders = Task.objects.filter(resource=key, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
-        named = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
-        return Waiting(Reason.RESOURCE_KEY, {"resource_key": key.resource_key, "limit": limit, "holders": named})
+        return Waiting(Reason.RESOURCE_KEY, {"resource_key": key.resource_key, "limit": limit})
     for scope, gate in (("application", application), ("queue", queue)):
         if gate.budget is not None and gate.budget.left(now_us) < 1:
             return Waiting(Reason.START_RATE, {"scope": scope, "next_at": gate.budget.next_at(now_us)})
     return None
+
+
+def _with_holders(task: Task, waiting: Waiting) -> Waiting:
+    """Adds the first tasks that hold the task's resource key to the reason."""
+    holders = Task.objects.filter(resource=task.resource, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
+    named = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
+    return Waiting(waiting.reason, {**waiting.detail, "holders": named})
 
 
 def _gate_of(row: Application | Queue) -> Gate:
@@ -274,18 +329,26 @@ def _can_run(worker: Worker, task: Task) -> bool:
     )
 
 
-def _has_free_slot(task: Task, workers: Sequence[Worker]) -> bool:
+def used_slots(workers: Collection[Worker]) -> UsedSlots:
+    """Counts the reserved and running tasks of these workers' queues. Without workers, it makes no query."""
     queue_ids = sorted({queue_id for worker in workers for queue_id in worker.queue_ids})
     leased = using_index(Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)), "task_to_claim")
     counts = leased.values_list("session_id").annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
-    used_slots = {session_id: (total, urgent) for session_id, total, urgent in counts}
+    return {session_id: (total, urgent) for session_id, total, urgent in counts}
+
+
+def by_slots(task: Task, workers: Sequence[Worker] | None, used: UsedSlots) -> Waiting | None:
+    """Returns a reason if the task has compatible workers, but none of them has a free slot for it."""
+    if not workers:
+        return None
     for worker in workers:
-        total, urgent = used_slots.get(worker.session_id, (0, 0))
+        total, urgent = used.get(worker.session_id, (0, 0))
         # An urgent task must leave the slots that the worker reserves for normal ones.
         priority_allows = task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots
         if total < worker.capacity and priority_allows:
-            return True
-    return False
+            return None
+    capacity = sum(worker.capacity for worker in workers)
+    return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
 
 
 def _ahead(tx: Tx, task: Task) -> int:

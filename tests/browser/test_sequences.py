@@ -4,8 +4,8 @@ from urllib.parse import urljoin
 
 import pytest
 
-from tests.admin.world import TASKS, World
-from tests.browser.conftest import overflow
+from tests.admin.world import TASKS, World, detail, task
+from tests.browser.conftest import clipped, overflow
 from tests.tasks_app import factories as f
 
 pytestmark = pytest.mark.database
@@ -42,3 +42,17 @@ def test_an_overdue_head_is_shown_as_still_running(world: World, log_in, picture
     page.wait_for_selector("#orbit-still-running")
     picture(page, f"sequence-overdue-{width}-{language}")
     assert overflow(page) == 0
+
+
+@pytest.mark.parametrize("tab", ["sequence", "children", "events"])
+def test_a_tab_fits_a_phone_in_a_time_zone_with_a_long_name(world: World, log_in, picture, settings, tab: str):
+    settings.TIME_ZONE = "America/Argentina/Buenos_Aires"
+    call = {"handler": "shop.webhooks.tasks.deliver_subscription_event", "payload": '{"event": "%s"}' % ("e" * 60)}
+    head = world.started(sequence_key="customer:42")
+    f.submit_child(world.tenant, head, **call)
+    world.ready(sequence_key="customer:42", **call)
+
+    page = log_in("operator", f"{detail(task(f.id_of(head)))}?tab={tab}", width="phone")
+
+    picture(page, f"{tab}-tab-phone")
+    assert clipped(page, "#orbit-history") == []

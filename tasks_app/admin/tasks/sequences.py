@@ -6,10 +6,12 @@ dismisses it, unless the task has `sequence_on_failure="continue"`.
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from django.core.paginator import Paginator
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
+from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.access.tenant_scope import application_ids, has_one_namespace
@@ -17,6 +19,7 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import calls
 from tasks_app.admin.display.columns import relative_time
 from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists.paging import SEARCH_MODE
 from tasks_app.admin.tasks.reasons import held_back_by, suspended_ids
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
 from tasks_app.databases.index_hints import with_ids
@@ -28,6 +31,7 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import SequencePlace, Task, TaskSequence
 
 ROWS_PER_PAGE: Final = 50
+SEQUENCE_MODE: Final = "sequence"  # the search mode of the task list that also finds the ended tasks of a sequence
 _HEAD_ACTIONS: Final = {"replay": Right.REPLAY, "dismiss": Right.DISMISS}
 
 
@@ -81,7 +85,12 @@ def sequence_tab(namespace_id: str, key: str, query: Mapping[str, Any], *, may_r
     page = Paginator(in_order, ROWS_PER_PAGE).get_page(query.get("page"))
     rows = _rows(list(page), may_read=may_read)
     numbered = enumerate(page, page.start_index())
-    return {"page": page, "rows": [(number, rows[task_id]) for number, task_id in numbered if task_id in rows]}
+    search = urlencode({"q": key, SEARCH_MODE: SEQUENCE_MODE, "namespace__namespace_id__exact": namespace_id})
+    return {
+        "page": page,
+        "rows": [(number, rows[task_id]) for number, task_id in numbered if task_id in rows],
+        "search_address": f"{reverse('admin:tasks_app_task_changelist')}?{search}",
+    }
 
 
 def _rows(task_ids: Sequence[str], *, may_read: bool) -> dict[str, dict[str, Any]]:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from django import forms
 from django.core.exceptions import PermissionDenied
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext
@@ -228,6 +228,12 @@ class FairnessKeyFilter(NameFilter):
         # their range of IDs.
         span = search.span_of(using_index(Task.objects.filter(of_key), _KEY_INDEX))
         return Q(fairness_key=name) & (Q() if span is None else within_keys(request, Q(pk__range=span)))
+
+
+def tasks_with_fairness_key(request: HttpRequest, key: str) -> QuerySet[Task]:
+    """Returns the key's tasks in the queues that the list covers, to be read through the index of keys."""
+    of_key = Task.objects.filter(queue_id__in=_queue_ids(request), state__in=list(TaskState), fairness_key=key)
+    return using_index(of_key, _KEY_INDEX)
 
 
 class WorkerFilter(NameFilter):

@@ -1,4 +1,4 @@
-"""Searches tasks by ID, idempotency key, resource key, sequence key, tag, handler, argument, payload or error.
+"""Searches tasks by ID, key, tag, handler, argument, payload or error.
 
 Each `_by_…` function is a search mode (see `lists/search.py`). It gets the filtered rows and the term, and returns a
 `Match`, or None to let the next mode try. An operator can also choose a mode in the URL.
@@ -14,7 +14,8 @@ order of their IDs. A `Match` can also have hints that shorten the search:
 `few_values` returns a column as a list, or None if there are too many rows. `match_any` looks up each condition in its
 index.
 
-Idempotency keys are not in the task's row, but in its idempotency *record*.
+Idempotency keys are not in the task's row, but in its idempotency *record*. No index has the sequence key of a task
+that has left its sequence, so only a scan finds such a task.
 """
 
 import re
@@ -32,12 +33,13 @@ from tasks_app.admin.lists import argument_search, filters
 from tasks_app.admin.lists.json_search import json_contains, json_contains_in_any_case, payload_contains
 from tasks_app.admin.lists.paging import AFTER, BEFORE, SEARCH_MODE, KeysetChangeList, scan_of
 from tasks_app.admin.lists.search import Match, SearchMode, few_values, match_any, span_of
-from tasks_app.admin.tasks.sequences import places
+from tasks_app.admin.tasks.sequences import SEQUENCE_MODE, places
 from tasks_app.admin.tasks.task_filters import (
     CreatedBeforeFilter,
     CreatedFromFilter,
     PayloadFilter,
     payload_search_range,
+    tasks_with_fairness_key,
 )
 from tasks_app.admin.tasks.task_tags import TaggedTasks, tag_entries
 from tasks_app.domain.operators.rights import Right
@@ -65,9 +67,12 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
     if may_read:
         modes.append(SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument))
     modes.append(SearchMode(_PREFIX_MODE, _("Key prefix"), _by_key_prefix))
+    modes.append(SearchMode(SEQUENCE_MODE, _("Sequence"), _by_sequence))
     if may_read:
         modes.append(SearchMode(JSON_MODE, "JSON", _by_json))
         modes.append(SearchMode(_TEXT_MODE, _("Argument, key or error"), _by_argument_key_or_error))
+    else:
+        modes.append(SearchMode("sequence-or-code", _("Sequence or error code"), _by_sequence_or_error))
     modes.append(SearchMode(ERROR_MODE, _("Error") if may_read else _("Error code"), _by_error))
     return modes
 
@@ -101,7 +106,7 @@ def _search_link(listing: KeysetChangeList, text: str, term: str, mode: str) -> 
 
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches a whole idempotency key, resource key, sequence key or tag, or the ID of a task, attempt or result."""
+    """Matches a whole tag, an idempotency, resource, fairness or sequence key, or a task, attempt or result ID."""
     namespaces = namespace_ids(request)
     # Naming every operation lets the query use the index of keys, in which the operation comes before the key.
     records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
@@ -109,18 +114,35 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     conditions = [
         Q(pk__in=list(records.values_list("task_id", flat=True))),
         Q(resource__in=list(resources.values_list("pk", flat=True))),
-        Q(pk__in=places(namespaces, term).values("task_id")),  # the tasks of the sequence with this key
     ]
+    in_sequence = places(namespaces, term)
+    if in_sequence.exists():
+        conditions.append(Q(pk__in=in_sequence.values("task_id")))
+        scan_of(request).notes.append(gettext("To include the ended tasks of this sequence, search by “Sequence”."))
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
         # A call that joined an existing task through a unique key has its own reference, which leads to that task.
         joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
         conditions += [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
-    visible = filter_by_tenant(request, Task.objects.all(), "namespace_id")
+    of_fairness_key = tasks_with_fairness_key(request, term)
+    fairness_key_ids = few_values(of_fairness_key, "pk")
     tagged_ids = few_values(tag_entries(namespaces, term), "task_id")
-    if tagged_ids is not None:
-        return match_any(visible, [*conditions, Q(pk__in=tagged_ids)])
-    return _with_large_tag(TaggedTasks(request, term), match_any(visible, conditions))
+    conditions += [Q(pk__in=task_ids) for task_ids in (fairness_key_ids, tagged_ids) if task_ids]
+
+    match = match_any(filter_by_tenant(request, Task.objects.all(), "namespace_id"), conditions)
+    if fairness_key_ids is None:
+        match = _with_large_fairness_key(term, of_fairness_key, match)
+    if tagged_ids is None:
+        match = _with_large_tag(TaggedTasks(request, term), match)
+    return match
+
+
+def _with_large_fairness_key(key: str, tasks: QuerySet[Task], others: Match | None) -> Match:
+    """Matches the `tasks` of a fairness key that has too many to list, and those that `others` has found."""
+    if others is not None:
+        return Match(Q(fairness_key=key) | others.condition)
+    span = span_of(tasks)  # The key's tasks may all be old, so the scan starts at the newest one.
+    return Match(Q(fairness_key=key), key_range=Q() if span is None else Q(pk__range=span))
 
 
 def _with_large_tag(tagged: TaggedTasks, by_key: Match | None) -> Match:
@@ -149,11 +171,20 @@ def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
     return Match(argument_search.has_argument(term))
 
 
+def _by_sequence(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    """Matches all tasks of a sequence if the operator chose this mode. Otherwise a later mode's scan covers them."""
+    return Match(Q(sequence_key=term)) if request.GET.get(SEARCH_MODE) == SEQUENCE_MODE else None
+
+
+def _by_sequence_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
+    return Match(Q(sequence_key=term) | _by_error(request, rows, term).condition)
+
+
 def _by_argument_key_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches an argument, a key's prefix or an error in one scan, because a term such as `429` can be any of them."""
+    """Matches an argument, a key's prefix, a sequence key or an error in one scan, because `429` can be any of them."""
     if len(term) > argument_search.TERM_CHARACTERS_MAX:
         return None
-    in_content = argument_search.has_argument(term) | _by_error(request, rows, term).condition
+    in_content = argument_search.has_argument(term) | _by_sequence_or_error(request, rows, term).condition
     by_key = _match_key_prefix(request, rows, term)
     if by_key is None:
         return Match(in_content)

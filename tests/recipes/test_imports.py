@@ -59,7 +59,6 @@ def orders(shop, domain):
     return shop.project.rows(query)
 
 
-@pytest.mark.smoke
 def test_a_double_click_and_a_deploy_import_each_row_once(shop):
     user = User(shop, "ada")
     rows = [(f"{number}@held.example", number) for number in range(60)]

@@ -34,15 +34,15 @@ def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
     """
     if type(value) in _SCALARS:
         return value
-    others = list(_other_than_json(value))
-    if any(_needs_mark(part, decimals_are_json) for part in others):
+    non_json_parts = list(_other_than_json(value))
+    if any(_needs_mark(part, decimals_are_json) for part in non_json_parts):
         try:
             # Encoding and decoding refuses what is still not JSON, and leaves only plain JSON types.
             return wrapped(decode(encode_text(_converted(value, place, is_typed=True))))
         except InvalidJson as error:
             raise InvalidRequest(place, str(error)) from None
     # For a model instance, `_converted` raises an error that advises passing the primary key.
-    if any(_is_lazy(part) or _is_model(part) for part in others):
+    if any(_is_lazy(part) or _is_model(part) for part in non_json_parts):
         return _converted(value, place, is_typed=False)
     return value
 
@@ -150,20 +150,20 @@ def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
             return owner
         names = [field.name for field in dataclasses.fields(sent) if field.init or field.compare]
         values = {name: getattr(sent, name, None) for name in names}
-        found = (
+        differences = (
             _difference(value, getattr(arrived, name, None), (f"{type(sent).__name__}.{name}:", value))
             for name, value in values.items()
         )
     elif isinstance(sent, Mapping) and isinstance(arrived, Mapping):
         return _difference(list(sent.items()), list(arrived.items()), owner)
     elif isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
-        found = (_difference(before, after, owner) for before, after in zip(sent, arrived, strict=True))
+        differences = (_difference(before, after, owner) for before, after in zip(sent, arrived, strict=True))
     elif isinstance(sent, TEXT_TYPES):  # `==` is false across time zones in the hour that a clock change repeats.
         is_same = isinstance(arrived, TEXT_TYPES) and text_form(sent) == text_form(arrived)
         return None if is_same else owner
     else:
         return None if sent == arrived else owner
-    return next(filter(None, found), None)
+    return next(filter(None, differences), None)
 
 
 def _annotation_for(value: object) -> str:

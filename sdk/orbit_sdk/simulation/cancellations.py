@@ -42,7 +42,7 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     is_dry_run = document.get("dry_run")
     changed = [] if is_dry_run else wanted
     if not is_dry_run and "parent_task_id" not in document:
-        store.standing_cancels.append(_covering(store, document, min(created_to, store.now())))
+        store.standing_cancels.append(_standing_cancel(store, document, min(created_to, store.now())))
     children_canceled = 0
     for task in changed:
         store.stop(task)
@@ -97,7 +97,9 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
     return {index: datetime.fromtimestamp(int(time) / 1_000_000, UTC) for index, time in enumerate(times)}
 
 
-def _covering(store: Store, filters: Mapping[str, Any], end: datetime) -> Callable[[TaskRow, str, datetime], bool]:
+def _standing_cancel(
+    store: Store, filters: Mapping[str, Any], end: datetime
+) -> Callable[[TaskRow, str, datetime], bool]:
     """Return a standing cancel: a function that says if an arriving task matches and was enqueued before `end`.
 
     Enqueue times come from the real clock, and `end` from the store's, so the function adds the store's offset.

@@ -320,8 +320,8 @@ def _requests_by_task(cancels: Sequence[_Cancel], cut_group: datetime | None) ->
         # The payload of a plain cancel is its reason as JSON. That of a tree is `{"tree": {"reason": …, "scope": …}}`.
         reason = reason_in(command.payload) if is_tree(command.payload) else json.loads(command.payload)
         scope = _scope_of(command.payload)
-        is_first_pass = due.group == cut_group and not due.is_deferred
-        first = requests.setdefault(task_id, CancelRequest(reason, scope, defer=is_first_pass))
+        may_defer = due.group == cut_group and not due.is_deferred
+        first = requests.setdefault(task_id, CancelRequest(reason, scope, defer=may_defer))
         widest_scope = max(first.scope, scope, key=SCOPES.index)  # SCOPES has the narrowest first.
         requests[task_id] = first._replace(scope=widest_scope)
     return requests

@@ -114,14 +114,14 @@ class Sequences(Generic[EntryT]):
         The entries of sequences that cannot go on are postponed, so that they fill no batch.
         """
         oldest = self._oldest(Counter(self._digests.values()))
-        sendable = {digest: _sendable_together(places) for digest, places in oldest.items()}
+        replacements = {digest: _sendable_together(places) for digest, places in oldest.items()}
         postponed: dict[int, Changes] = {}
         for entry in batch:
             digest = self._digests.get(entry.id)
             if digest is None:
                 yield entry.id
                 continue
-            place = next(sendable[digest], None)
+            place = next(replacements[digest], None)
             if place is not None:
                 self._digests[place.id] = digest
                 yield place.id

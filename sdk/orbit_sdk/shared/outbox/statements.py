@@ -165,10 +165,10 @@ def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
     if database.vendor == "postgresql":
         # IS TRUE hides the condition from the planner, which would look for the IDs among all pending entries.
         guard = f"({guard}) IS TRUE"
-    pending = f"id IN ({id_list(changes)}) AND {guard}"
-    unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {pending} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
+    wanted = f"id IN ({id_list(changes)}) AND {guard}"
+    unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {wanted} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
     if len(changes) == 1 or not database.features.has_select_for_update_skip_locked:
-        statement = f"UPDATE {table} SET {assignments} WHERE {pending}"
+        statement = f"UPDATE {table} SET {assignments} WHERE {wanted}"
     elif database.vendor == "mysql":
         statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
     else:

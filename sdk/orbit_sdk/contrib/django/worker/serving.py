@@ -103,8 +103,8 @@ class ProjectService:
         # With `--burst`, the object that `burst` returns sends the outbox instead.
         if has_relay and not is_burst:
             relay = self._relay()
-            job = f"relay:{destination_of(self._alias)}"
-            lease = Lease(lambda: job, is_draining=is_draining)
+            lease_name = f"relay:{destination_of(self._alias)}"
+            lease = Lease(lambda: lease_name, is_draining=is_draining)
             jobs.append(partial(relay.run, report=health.record_round, is_saturated=is_saturated, _lease=lease))
         return jobs
 

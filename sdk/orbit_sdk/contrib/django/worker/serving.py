@@ -1,4 +1,9 @@
-"""Assembles what `manage.py orbit` runs: the worker, and the background jobs that run once per command."""
+"""Assembles what `manage.py orbit` runs: the worker, and the background jobs that run once per command.
+
+The command creates a `ProjectService`, and asks it for the worker and for the jobs. A job is a function that runs in
+its own thread until it is told to stop. If the worker has a supervisor, the jobs run in the supervisor's process. Each
+process that runs tasks does so inside `serving` and, usually, `discovering_tasks`.
+"""
 
 import math
 import time
@@ -86,21 +91,23 @@ class ProjectService:
     ) -> list[Job]:
         """Return the jobs that need no worker.
 
-        A supervisor runs them, so that they continue while a worker process is replaced. `has_relay` says that this
-        command sends the outbox. It then also checks the outbox's database regularly (`is_routine`), and shares a lease
-        with other commands, which chooses the one whose relay runs. `is_saturated` tells the relay whether no slot is
-        free, and `is_draining` tells the lease whether the command is stopping.
+        A supervisor runs them, so that they continue while a worker process is replaced.
+
+        `has_relay` says that this command sends the outbox. Several commands may do so, and a lease then chooses the
+        one whose relay runs. `is_saturated` tells the relay whether all of the worker's slots are busy. `is_draining`
+        tells the lease whether the command is stopping.
         """
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
+            # This job enqueues the `on_settled` and `on_failure` tasks.
             partial(settled.run, followed=self._tasks.names_with_on_settled, failures=self._failures()),
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
-            DatabaseWatch(is_routine=has_relay).run,
-            RecordPruner(self.client).run,
+            DatabaseWatch(is_routine=has_relay).run,  # With a relay, it checks the outbox's database regularly.
+            RecordPruner(self.client).run,  # It deletes old completion records.
             project_schedules(self._tasks, self.client).run,
         ]
-        # With `--burst`, the object that `burst` returns sends the outbox instead.
+        # With `--burst`, the relay is no background job. The `Burst` that `burst()` returns calls it instead.
         if has_relay and not is_burst:
             relay = self._relay()
             lease_name = f"relay:{destination_of(self._alias)}"
@@ -111,22 +118,24 @@ class ProjectService:
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
         """Return the `Burst` that ends the command under `--burst` once no work is left.
 
-        It also sends the outbox, discovers tasks, and does the work of the background jobs before the command exits.
+        The command may exit before a background job has had its next turn. So the `Burst` gets the jobs' remaining work
+        as `chores`, and does them whenever no task is left. It also sends the outbox.
         """
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
+        # These chores keep the libraries' own records up to date, so `Burst` also does them between tasks.
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
-        # `Burst` calls all `chores` when no task is left. It also calls `updates` between tasks.
         chores: list[Callable[[], object]] = [
             UnservedTasks(self.client, worker, self._alias).check_all,
             mail.send_next,
             mail.send_failures,
-            lambda: sum(RecordPruner(self.client).delete_batches()),
+            lambda: sum(RecordPruner(self.client).delete_batches()),  # `sum` runs the generator to its end.
             *updates,
             *(partial(library.wait_for_polls, self.client) for library in self._tasks.libraries),
         ]
         if self._tasks.uses_on_settled:
             settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
-            chores.append(partial(read_to_end, settled.run_once))
+            read_whole_event_feed = partial(read_to_end, settled.run_once)
+            chores.append(read_whole_event_feed)
         if self._tasks.names_with_on_failure():
             chores.append(self._failures().catch_up)
         # `with_database` limits the time of SQL statements, and turns a database error into the OrbitError that `Burst`
@@ -185,7 +194,10 @@ class ProjectService:
         report_unlisted_limits(self.client, declared, self._warn)
 
     def watch_failures(self, *, wait_seconds: float) -> None:
-        """Put `on_failure` into effect, before this command sends or runs a task. Raises ConfigError."""
+        """Ask Orbit to record the failures of the tasks that have `on_failure`. Raises ConfigError.
+
+        The command calls this before it sends or runs a task, because an earlier failure would not be recorded.
+        """
         self._once_reachable(self._failures().watch, wait_seconds)
         release_pooled_connections()
 
@@ -233,14 +245,15 @@ class ProjectService:
         with ExitStack() as entered:
             for library in self._tasks.libraries:
                 entered.enter_context(library.serving(worker, self.client))
-                # `follow` runs here and not in a supervisor, because it calls the project's hooks, which need a process
-                # that was set up as a worker. With `--burst`, the library's `catch_up` replaces it.
+                # `follow` keeps the library's own records up to date. It cannot run in a supervisor, because it calls
+                # the project's hooks, which need a worker's process. With `--burst`, `Burst` calls `catch_up` instead.
                 if not is_burst:
-                    entered.enter_context(in_background(partial(library.follow, self.client), on_failure=worker.drain))
+                    update_records = partial(library.follow, self.client)
+                    entered.enter_context(in_background(update_records, on_failure=worker.drain))
             yield
 
     @contextmanager
     def discovering_tasks(self, worker: ExtensibleWorker) -> Iterator[None]:
-        """During the block, extend `worker` by the tasks that it did not know at its start."""
+        """During the block, look for READY tasks whose function or queue `worker` lacks, and add those to it."""
         with in_background(UnservedTasks(self.client, worker, self._alias).run, on_failure=worker.drain):
             yield

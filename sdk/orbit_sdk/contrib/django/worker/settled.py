@@ -1,14 +1,14 @@
 """Enqueues a project's `on_settled` task when an operator has reconciled a task whose outcome was unknown.
 
-`@task(on_settled="shop.tasks.charge_settled")` names the task that is then enqueued, with the arguments of the first
-one, `outcome` and, if it has such a parameter, `result`. Reconciliations are read from Orbit's event feed. The feed's
-cursor is saved after the new task is enqueued, so none is missed. The task's idempotency key prevents duplicates when
-several processes read the feed.
+With `@task(on_settled="shop.tasks.charge_settled")`, the named task is the *follower* of the decorated one. When a
+reconciliation ends the decorated task, that task is *settled*, and its follower must run. The follower gets the settled
+task's arguments, `outcome` and, if it has such a parameter, `result`.
 
-To *follow* an event is to enqueue the `on_settled` task, the *follower*. The tasks of the project's Apps are followed
-in the same pass, and the same background job also handles `on_failure` (see `failures`).
+A background job reads Orbit's event feed page by page. For each reconciliation, it enqueues the follower of the Django
+task or App task. Only then does it save the feed's cursor in the project's database, so a crash loses no follower. The
+follower's idempotency key prevents a duplicate if an event is read twice, or by several processes.
 
-A *settled* task is one that a reconciliation has ended, and the *position* is the database row that stores the cursor.
+The same job also drives `FailedTasks`, which enqueues the `on_failure` tasks.
 """
 
 import logging
@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from django.db import Error as DatabaseError
 from django.db import router
@@ -59,11 +59,22 @@ IDLE_SECONDS = 1.0
 _OTHER_POSITION_IDS_FROM = 2**32  # the lowest ID of a FeedPosition of any destination but the main one
 
 
+class _FollowerCall(NamedTuple):
+    """A Django task's follower, and the arguments with which to enqueue it."""
+
+    task: OrbitTask
+    args: list[Any]
+    kwargs: dict[str, Any]
+    payload: object  # the same arguments as JSON, for hiding sensitive ones in logs
+
+
 class SettledTasks:
     """Reads the feed of one namespace for one project.
 
-    `backend` is the alias in TASKS that `client` belongs to, by default the main one. `has_relay` says that the
-    outbox is known to be sent. Without it, only an App that has `outbox=True` may use the outbox.
+    `backend` is the alias in TASKS that `client` belongs to, by default the main one.
+
+    `has_relay` says that a relay is known to send the outbox. An App's follower can then wait there if its queue is
+    full. Otherwise it might never leave the outbox, so only an App with `outbox=True` stores followers there.
     """
 
     def __init__(self, client: OrbitClient, *, backend: str | None = None, has_relay: bool = False) -> None:
@@ -71,10 +82,9 @@ class SettledTasks:
         self._has_relay = has_relay
         self._alias = backend
         self._destination = destination_of(backend)
-        # `Postponed.attempt` enqueues a follower. If that fails, it keeps the follower in memory for `retry_due`. The
-        # object is true while it keeps any.
+        # `Postponed.attempt` enqueues a follower. If that fails, it keeps the follower in memory for `retry_due`.
         self._postponed = Postponed(check_outbox_database)
-        self._unsaved_cursor: str | None = None
+        self._unsaved_cursor: str | None = None  # how far the feed has been read, if that is beyond the saved cursor
 
     def run(
         self,
@@ -84,11 +94,12 @@ class SettledTasks:
     ) -> None:
         """Read events, and check `failures`, until `stopping` is set. After an error, the read is retried.
 
-        `followed` names the tasks that have `on_settled`. Until there is one, no event is read.
+        `followed` returns the names of the tasks that have `on_settled`. It is called repeatedly, because the worker
+        may import more tasks. No event is read while it returns none. Without `followed`, events are always read.
         """
 
         def abilities() -> list[str]:
-            """Name what this process can follow. Processes share the lease only if these names are the same."""
+            """Return the names of the tasks whose `on_settled` or `on_failure` task this process can enqueue."""
             watched = failures.watched() if failures else ()
             names = list(followed()) if followed else []
             return names + [f"on_failure:{name}" for name in watched]
@@ -98,12 +109,14 @@ class SettledTasks:
             pause = IDLE_SECONDS
             if failures and failures.watched():
                 pause = failures.check()
-            if followed is None or followed():
+            needs_events = followed is None or bool(followed())
+            if needs_events:
                 wait_ms = WAIT_MS if pause else None  # A long poll would delay the failures that are due.
                 event_count = self.run_once(wait_ms=wait_ms)
                 pause = min(pause, pause_after(event_count))
             return pause
 
+        # Stay idle until some task has `on_settled` or `on_failure`.
         while followed is not None and not abilities():
             if stopping.wait(IDLE_SECONDS):
                 return
@@ -111,8 +124,14 @@ class SettledTasks:
         purpose = "enqueue on_settled tasks"
         if failures and failures.watched():
             purpose += " or on_failure tasks"
-        # Of the processes with the same abilities, `in_turn` lets only the holder of the lease read.
-        with closing(Lease(lambda: job_name(kind, self._client.credentials, abilities()))) as lease:
+
+        def lease_name() -> str:
+            # Processes share a lease only if their abilities are the same. Otherwise, during a deploy, a process with
+            # old code could keep the job from one that knows a new follower.
+            return job_name(kind, self._client.credentials, abilities())
+
+        # `poll` repeats the check until `stopping` is set. `in_turn` calls `read` unless another process has the lease.
+        with closing(Lease(lease_name)) as lease:
             poll(
                 stopping,
                 lambda: in_turn(lease, read),
@@ -123,7 +142,7 @@ class SettledTasks:
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""
-        position = _position_of(self._destination)
+        position = _position_of(self._destination)  # the row with the saved cursor
         cursor = self._unsaved_cursor or position.cursor or None
         self._postponed.retry_due()
         release_pooled_connections()
@@ -134,8 +153,10 @@ class SettledTasks:
         for event in page.items:
             if event.type is EventType.RECONCILED:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", partial(self._follow, event))
-        # Postponed followers are only in memory. The cursor stays unsaved, so their events are read after a crash.
-        if self._postponed:
+        # Postponed followers are only in memory, and a crash would lose them. So the cursor is not saved while there
+        # are any, and the next process reads their events again.
+        has_postponed_followers = bool(self._postponed)
+        if has_postponed_followers:
             self._unsaved_cursor = page.next_cursor
         elif page.next_cursor != position.cursor or self._unsaved_cursor:
             position.cursor = page.next_cursor
@@ -144,6 +165,7 @@ class SettledTasks:
         return len(page.items)
 
     def _follow(self, event: Event) -> None:
+        """Enqueue the follower of the task that the event has settled, if that task has one."""
         # The event does not say which kind of task it is about. Each of these ignores the other kind.
         self._follow_django_task(event)
         self._follow_app_task(event)
@@ -168,30 +190,32 @@ class SettledTasks:
             self._store(key, request)
 
     def _store(self, key: str, request: SubmitTask) -> None:
+        """Add an App's follower to the outbox, unless a different request has its key already."""
         try:
             entries.add(key, request, backend=self._alias)
         except OutboxConflict:
             _log.info("Another version of the code has enqueued %s (key %s).", request.handler, key)
 
     def _follow_django_task(self, event: Event) -> None:
-        settled = settled_task(self._client, event)
+        settled = settled_task(self._client, event)  # None if the reconciliation did not end it, or if it was pruned
         if settled is None:
             return
         # `masking` hides the arguments of a sensitive task in logs and error reports.
         with masking(settled.payload, when=settled.sensitive):
             follower = self._follower(event, settled)
-        if follower is not None:
-            task, args, kwargs, payload = follower
-            # `inheriting` tells Orbit if the follower may already have run before a restore from a backup.
-            with (
-                masking(payload, when=bool(task.sensitive)),
-                inheriting(restore_token_of(settled)),
-                following(follower_key(event), settled.tags),
-            ):
-                _enqueue(task, args, kwargs)
+        if follower is None:
+            return
+        with (
+            masking(follower.payload, when=bool(follower.task.sensitive)),
+            # This tells Orbit if the follower may already have run before a restore from a backup.
+            inheriting(restore_token_of(settled)),
+            # This gives the follower the settled task's tenant.
+            following(follower_key(event), settled.tags),
+        ):
+            _enqueue(follower.task, follower.args, follower.kwargs)
 
-    def _follower(self, event: Event, settled: Task) -> tuple[OrbitTask, list[Any], dict[str, Any], object] | None:
-        """Return the `on_settled` task to enqueue for this event, with its arguments and their JSON form, or None."""
+    def _follower(self, event: Event, settled: Task) -> _FollowerCall | None:
+        """Build the call of the settled task's follower. Return None if there is none, or if it cannot be built."""
         call = read_payload(settled.payload)
         task = project_task(settled)
         on_settled = None if task is None else options_of(task).on_settled
@@ -204,8 +228,9 @@ class SettledTasks:
             _log.error("%s.on_settled: there is no Django task %s", settled.handler, on_settled)
             return None
         follower = cast(OrbitTask, follower)
-        # Build the follower's arguments in their stored form, in which values that JSON lacks, such as UUIDs, are
-        # marked. `readable_arguments` then converts those to the types in the follower's annotations.
+
+        # First build the follower's arguments in their stored form. In that form, a value that JSON lacks, such as a
+        # UUID, is text with a mark.
         args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
         result = settled.result
         # The result keeps its Decimals only if the follower's parameter `result` is annotated with them.
@@ -214,11 +239,13 @@ class SettledTasks:
         settled = replace(settled, result=stored(result, "result", decimals_are_json=False))
         kwargs = follower_kwargs(follower.func, args, kwargs, settled, takes_context=follower.takes_context)
         as_json = payload_of(args, kwargs)
+
+        # Then convert the marked values to the types in the follower's annotations, as a caller would pass them.
         args, kwargs = types_of(follower).readable_arguments(args, kwargs)
         task_to_enqueue = follower.using(
             key=follower_key(event), sensitive=settled.sensitive or None, tags=inherited(settled.tags)
         )
-        return task_to_enqueue, args, kwargs, as_json
+        return _FollowerCall(task_to_enqueue, args, kwargs, as_json)
 
 
 def _position_of(destination: str) -> FeedPosition:
@@ -242,7 +269,8 @@ def _enqueue(follower: OrbitTask, args: list[Any], kwargs: dict[str, Any]) -> No
     except (OutboxConflict, IdempotencyConflict):
         _log.info("Another version of the code has enqueued %s (key %s).", follower.module_path, follower.key)
     except Exception as error:  # The arguments may be too large, and a `resource_key` function can raise anything.
-        if isinstance(error, DatabaseError | OrbitError) and not isinstance(error, InvalidRequest):
+        retry_may_help = isinstance(error, DatabaseError | OrbitError) and not isinstance(error, InvalidRequest)
+        if retry_may_help:
             raise
         message = "The on_settled task %s cannot be enqueued and is skipped: %s (key %s)"
         _log.exception(message, follower.module_path, error, follower.key)

@@ -52,7 +52,7 @@ class ProjectTasks:
         # Several modules may import one App, so the key `id` removes duplicates.
         self._apps = {id(value): value for value in module_globals if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries
-        self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}
+        self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}  # the cache of `_options_of`, by module path
 
     @property
     def apps(self) -> list[App]:
@@ -169,11 +169,15 @@ def loaded_task(path: str) -> DjangoTask | None:
     """Return the Django task with this module path if its module is already imported, or None."""
     module, _, name = path.rpartition(".")
     task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    # If the module has no task under that name, look among the tasks that have been declared so far.
     return task if isinstance(task, Task) else declared_task(path)
 
 
 def outbox_entry(row: rows.Task) -> "OutboxEntry | None":
-    """Return the outbox entry that has the result id and the handler of `row`, or None."""
+    """Return the outbox entry from which `row` was submitted, or None if this project has none.
+
+    The entry is found by the result id in the task's payload, and must name the same handler.
+    """
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
         return None

@@ -17,7 +17,10 @@ CHECK_SECONDS = 10.0
 
 
 class UnknownTasks:
-    """Logs each UNKNOWN attempt once per process. It lists current tasks, so it replays no history."""
+    """A background job that logs each UNKNOWN attempt once per process.
+
+    It lists the tasks that are UNKNOWN now, so a new process does not report those that have been reconciled.
+    """
 
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
@@ -42,13 +45,19 @@ class UnknownTasks:
                 message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
                 _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
             if attempt not in self._seen and loaded_task(task.handler) is None:
-                # Once the task is reconciled, another background job enqueues its `on_settled` task. That job is idle
-                # until it knows a task with that option, so `project_task` is called here to import the task's module.
-                project_task(task_with_payload(self._client, task.task_id))
+                self._import_module_of(task.task_id)
         self._seen = set(current)
         if current and self._mail is not None:
             self._mail.send_next()  # It sends a mail only if the server says that an alert is due.
         return CHECK_SECONDS
+
+    def _import_module_of(self, task_id: str) -> None:
+        """Import the module that defines a task, if the task is the project's own.
+
+        Once the task is reconciled, another background job must enqueue its `on_settled` task. That job is idle until
+        some imported task has that option.
+        """
+        project_task(task_with_payload(self._client, task_id))
 
     def _resolving(self) -> set[str]:
         """Return the ids of the tasks whose outcome Orbit is still finding out. They need no operator yet."""

@@ -1,14 +1,16 @@
 """Finds READY tasks whose function or queue the worker did not know at its start, and runs or reports them.
 
-Such a task is *unserved*. The worker *adopts* one that this project has enqueued: it registers the function and
-reconnects to serve the queue. It warns about the others if no worker can run them. Tasks with the same handler, version
-and queue are of one *kind*, and only a few of each kind are examined.
+A worker knows only the tasks that were imported at its start. If the project enqueues a task from some other module, or
+to an undeclared queue, that task is *unserved*, and would stay READY for ever. So a background job does this:
 
-The search uses Orbit's list of READY tasks, so it does not matter which relay sent a task, or when. That list and the
-project's database are read only when an unserved task exists.
+1. It asks Orbit which handlers have READY tasks. Usually the worker serves them all, and the check ends there.
+2. It reads the list of READY tasks, called the backlog here. Tasks with the same handler, version and queue are of one
+   *kind*, and it examines only a few of each unserved kind.
+3. It *adopts* a task that this project has enqueued: it registers the function, and reconnects to serve the queue. The
+   project's outbox is the proof, because any client of Orbit can submit any handler name.
+4. It warns about any other task that no worker can run.
 
-A *library* is another task library, such as Celery, whose tasks this worker also runs. Its tasks are recognized by
-their handler version.
+The worker may also run the tasks of another *library*, such as Celery. Those are recognized by their handler version.
 """
 
 import logging
@@ -76,19 +78,20 @@ class _ReadyHandlers(Model):
 
 
 class UnservedTasks:
-    """Extends `worker` by the Django tasks and queues that the project's own outbox names."""
+    """Adds to `worker` the Django tasks and queues that the project's own outbox names."""
 
     def __init__(self, client: OrbitClient, worker: ExtensibleWorker, alias: str) -> None:
         self._client = client
         self._worker = worker
         self._alias = alias
         self._libraries = {library.version: library for library in libraries_of(alias)}
+        # One pass over the backlog can take several checks. This is the unread rest, or None between two passes.
         self._backlog: Iterator[TaskSummary] | None = None
         self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
-        self._reported: set[str] = set()  # ids that need no further examination
-        self._reported_kinds: set[_Kind] = set()
-        # The names of adopted tasks that have `on_failure`. The usual job for that option may run in a supervisor,
-        # which does not know them, so this object enqueues their `on_failure` tasks itself.
+        self._reported: set[str] = set()  # the ids of sampled tasks that no worker can run; they are examined once
+        self._reported_kinds: set[_Kind] = set()  # Each kind gets only one warning.
+        # The names of adopted tasks that have `on_failure`. Another background job normally enqueues `on_failure`
+        # tasks. But that job may run in a supervisor, which has not imported the adopted tasks. So this object does it.
         self._watched: set[str] = set()
         self._failures = FailedTasks(client, alias, lambda: self._watched)
 
@@ -112,8 +115,13 @@ class UnservedTasks:
         while self._backlog is not None:
             self._check_next()
         self._failures.catch_up()
-        # Another process may have adopted a library's queue first. Its tasks are then running or postponed, and missing
-        # from the READY ones. `announce` makes the worker reconnect and serve that queue too.
+        self._adopt_active_library_queues()
+
+    def _adopt_active_library_queues(self) -> None:
+        """Make the worker serve each queue in which a library has running or postponed tasks.
+
+        The backlog does not show such a queue if another process has adopted it first, and has taken its READY tasks.
+        """
         for library in self._libraries.values():
             for queue_id in library.active_queue_ids(self._client):
                 if queue_id not in self._worker.queue_ids and self._worker.may_serve(queue_id):
@@ -135,6 +143,7 @@ class UnservedTasks:
         """Return the next READY tasks of the current pass over the backlog, or begin a new pass."""
         backlog, self._backlog = self._backlog, None  # After an error, the next check starts a new pass.
         if backlog is None:
+            # Forget the reported tasks that the last pass did not sample again, so that the set stays small.
             self._reported.intersection_update(task_id for ids in self._samples.values() for task_id in ids)
             self._samples.clear()
             if not self._may_find_any():
@@ -172,19 +181,20 @@ class UnservedTasks:
         """Adopt an unserved task if it is the project's own. Otherwise, warn if no worker can run it."""
         library = self._libraries.get(row.handler_version)
         advice = _ADVICE if library is None else library.advice
-        # Only for the payload of a Django task does `outbox_entry` query the project's database.
+        # `outbox_entry` queries the project's database only if this is a Django task.
         if is_payload(row.payload):
             close_old_connections()  # This thread may not have used its connection for days.
         entry = outbox_entry(row)
         if entry is not None and not entry.task_id:
-            return  # The relay has not stored the receipt yet.
-        # The entry must be that of this very task, unless the task is a replay, which has its original's payload.
+            return  # The relay has not stored the task's ID in the entry yet. A later pass examines the task again.
+        # `outbox_entry` finds the entry by an ID in the payload, which another client could copy. So the entry must
+        # have been sent as this task. A replay is the exception: it is a new task with its original's payload.
         is_enqueued = entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None)
         try:
             if is_enqueued or self._is_own_child(row):
                 self._adopt(row)
                 return
-            # The worker has this library task's handler, so only the queue is missing.
+            # If the worker has the handler of a library's task, only the queue is missing.
             if library is not None and self._worker.handlers.get(row.handler, row.handler_version) is not None:
                 self._worker.announce(row.queue_id)
                 _log.warning("This worker is reconnecting to serve the undeclared queue %s.", self._queue_name(row))
@@ -204,7 +214,10 @@ class UnservedTasks:
             _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice, removal)
 
     def _is_own_child(self, row: Task) -> bool:
-        """Return whether `row` is a project's Django task whose parent this worker runs. It has no outbox entry."""
+        """Return whether `row` is a Django task of the project, and this worker has its parent's handler.
+
+        A parent submits its children directly to Orbit, so no outbox entry shows that they are the project's own.
+        """
         if row.parent_task_id is None or not is_payload(row.payload) or loaded_task(row.handler) is None:
             return False
         try:
@@ -224,7 +237,7 @@ class UnservedTasks:
         if self._worker.handlers.get(row.handler, VERSION) is None:
             if options_of(task, orbit_backend(self._alias)).on_failure is not None:
                 self._watched.add(row.handler)
-                self._failures.watch()
+                self._failures.watch()  # Orbit must record the task's failures before the task first runs.
             register_task(self._worker.handlers, task, self._alias)
         self._worker.announce(row.queue_id)
         message = (
@@ -236,10 +249,11 @@ class UnservedTasks:
     def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
         """Return whether this worker's backend should run the task, among the aliases that share this Orbit.
 
-        That is the task's own backend if it accepts the queue, or if no alias does. Otherwise `using(backend=…)` has
-        overridden it, and any alias that accepts the queue may run the task.
+        Normally, the backend for which the task was declared runs it. But suppose that backend does not accept the
+        queue, and others do. The caller must then have chosen one of those with `using(backend=…)`, and any of them may
+        run the task.
         """
-        accepting = []
+        accepting = []  # the aliases that accept the queue; one that lists no queues accepts all
         for alias, backend in orbit_backends().items():
             shares_orbit = destination_of(alias) == destination_of(self._alias)
             if shares_orbit and (not backend.queues or queue in backend.queues):

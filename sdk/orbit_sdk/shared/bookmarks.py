@@ -1,9 +1,11 @@
 """Lets ordered reads skip the dead rows that an old snapshot keeps (docs/internals/decisions/old-snapshots.md).
 
-A bookmark is the place in an index range where its live rows began when they were last looked for. There are bookmarks
-only on PostgreSQL, and only while a snapshot is old.
+While a dump or a report holds a snapshot, PostgreSQL keeps every row version that has ended since. Those dead rows pile
+up at the start of the index ranges that Orbit polls, and each poll would have to pass them all.
 
-A *place* is a position in the index, in whatever form the caller's `find` returns it.
+So a reader asks `Bookmarks.place` where to start, and supplies a function `find` that locates the range's first live
+row. Each `refresh` calls `find` again, and stores its result as the range's bookmark. That result, the *place*, can
+have any form. There are bookmarks only on PostgreSQL, and only while a snapshot is old.
 """
 
 import time
@@ -80,5 +82,6 @@ class Bookmarks:
         ((next_id, age),) = self._query(_HORIZON)
         self._next_ids.append(next_id)
         oldest_needed_id = next_id - age
+        # If the oldest snapshot needs an ID that had been reached at the earliest remembered check, it dates from then.
         has_lasted = len(self._next_ids) > _CHECKS_UNTIL_OLD and oldest_needed_id <= self._next_ids[0]
         self.has_old_snapshot = has_lasted and age >= _TRANSACTIONS_MIN

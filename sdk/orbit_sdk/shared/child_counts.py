@@ -13,7 +13,11 @@ Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]  # runs SQL wit
 
 
 def with_continued_originals(select: Select, task_id: str, *, table_prefix: str = "") -> list[str]:
-    """Return the task's ID, and those of the originals whose steps, and therefore children, it has inherited."""
+    """Return the IDs of the tasks whose children count as children of this task.
+
+    The first is the task itself. A replay that has inherited its original's steps does not submit the same children
+    again, so the original follows. That original may in turn be such a replay.
+    """
     # A step that a replay has inherited has attempt 0, because none of the replay's own attempts recorded it.
     copied = f"SELECT 1 FROM {table_prefix}orbit_step s WHERE s.task_id = %s AND s.attempt = 0 AND s.state = 'DONE'"
     original = f"SELECT replayed_from FROM {table_prefix}orbit_task WHERE task_id = %s AND replayed_from IS NOT NULL"
@@ -36,19 +40,25 @@ def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> d
     tasks = f"{table_prefix}orbit_task t"
     # The left join makes the planner start from the parent's links.
     children = f"{table_prefix}orbit_child c LEFT JOIN {tasks} ON t.task_id = c.child_id"
-    query_ids = with_continued_originals(select, task_id, table_prefix=table_prefix)
-    source = f"{children} WHERE c.parent_id IN ({', '.join(['%s'] * len(query_ids))}) AND t.replayed_from IS NULL"
+    parent_ids = with_continued_originals(select, task_id, table_prefix=table_prefix)
     states: Counter[str] = Counter()
-    replays: list[str] = []
-    # The first query reads the children. Each later one reads the replays that earlier ones have found.
-    while query_ids:
-        for state, replayed_as, count in select(f"SELECT {columns} FROM {source} GROUP BY 1, 2", query_ids):
+
+    def count_tasks(source: str, ids: Sequence[str]) -> list[str]:
+        """Add the tasks in `source` to `states`, except those that were replayed. Return the IDs of their replays."""
+        replay_ids = []
+        for state, replayed_as, count in select(f"SELECT {columns} FROM {source} GROUP BY 1, 2", ids):
             if replayed_as is not None:
-                replays.append(replayed_as)
+                replay_ids.append(replayed_as)
             elif state is not None:  # Otherwise the child was pruned.
                 states[state] += int(count)
-        query_ids, replays = replays[:_IDS_PER_QUERY], replays[_IDS_PER_QUERY:]
-        source = f"{tasks} WHERE t.task_id IN ({', '.join(['%s'] * len(query_ids))})"
+        return replay_ids
+
+    of_parents = f"c.parent_id IN ({', '.join(['%s'] * len(parent_ids))})"
+    unread_replays = count_tasks(f"{children} WHERE {of_parents} AND t.replayed_from IS NULL", parent_ids)
+    while unread_replays:
+        batch, unread_replays = unread_replays[:_IDS_PER_QUERY], unread_replays[_IDS_PER_QUERY:]
+        # A replay may have been replayed too.
+        unread_replays += count_tasks(f"{tasks} WHERE t.task_id IN ({', '.join(['%s'] * len(batch))})", batch)
     return by_outcome(states)
 
 

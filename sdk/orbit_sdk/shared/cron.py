@@ -119,5 +119,6 @@ def _unwrapped(term: str, names: Sequence[str], lowest: int) -> str:
     # Only a valid range whose end is below its start wraps. The upper bound also admits 7 as a weekday, for Sunday.
     if first is None or last is None or not lowest <= last < first <= len(names):
         return term
+    # Count on past the end, and fold the numbers back: FRI-MON is 5 to 8, which gives FRI,SAT,SUN,MON.
     values = range(first, last + len(names) + 1, int(match["step"] or 1))
     return ",".join(names[(value - lowest) % len(names)][:3] for value in values)

@@ -1,14 +1,14 @@
 """Tells a copy of a database from the original, by a fingerprint that is stored in it and so is copied with it.
 
-A fingerprint records the database's *place* (identifiers that all its replicas share), its database *server*, and
-digests of the secret *keys* of the program that uses it. A failover changes the server, and a key rotation changes the
-key, so neither change alone means a copy. A database is a copy if both have changed at once, or if its place or its
-PostgreSQL cluster differs.
+A staging site that starts from a dump of production, for example, must not act as if it were production. But a failover
+or a new secret key must not look like a copy. So a fingerprint records several facts, which `is_copy_of` compares:
 
-The SDK applies this to the project's database and the server to Orbit's, so it needs nothing but a Django connection.
+- The *place* identifies the database in a way that all its replicas share. If it differs, this is a copy.
+- The *cluster* is one PostgreSQL installation with its standbys. If it differs, this is a copy too.
+- The *server* is the running database server, and the *keys* are digests of the program's secret keys. A failover
+  changes the server, and a key rotation changes the key. This is a copy only if both have changed at once.
 
-In this module, "server" always means the database server. A *cluster* is one PostgreSQL installation with its standbys,
-which share a system identifier.
+The SDK applies this to the project's database, and Orbit's server to its own. It needs only a Django connection.
 """
 
 import hmac
@@ -21,7 +21,7 @@ from typing import Protocol, Self
 
 CHECK_SECONDS = 1.0  # for how long a running process relies on a comparison
 HISTORY_MAX = 256  # of servers and of keys; a process adds its own again if they were forgotten
-OUTBOX_VARIABLE = "_ORBIT_PROJECT_OUTBOX"  # gives `orbit_recover` the fingerprint of the project that runs it
+OUTBOX_VARIABLE = "_ORBIT_PROJECT_OUTBOX"  # A project passes its fingerprint in it to the server's `orbit_recover`.
 _LOADED = " loaded "  # separates a MySQL server from the time at which its table was created
 
 
@@ -99,6 +99,7 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
 
     Standbys and pg_upgrade keep that ID. Loading a dump assigns another, even in the same database.
     """
+    # `instance` has the server's own address and port, and the time at which its statistics were last reset.
     database_id, name, table_id, started_at, version, may_read_cluster, branch, instance = _row(
         connection,
         "SELECT oid, datname, %s::regclass::oid, extract(epoch FROM pg_postmaster_start_time()),"
@@ -118,7 +119,8 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
     # An address alone proves nothing, because `localhost` or `db` exists everywhere. But a server that starts from a
     # base backup or a snapshot resets its statistics.
     servers = [f"started {started_at}", f"{_address(connection)} reaches {instance}"]
-    return Fingerprint([f"{table_id} in {database_id}", f"{table_id} in {name}"], servers, clusters=clusters)
+    places = [f"{table_id} in {database_id}", f"{table_id} in {name}"]
+    return Fingerprint(places, servers, clusters=clusters)
 
 
 def _mysql(connection: Connection, table: str) -> Fingerprint:
@@ -132,7 +134,7 @@ def _mysql(connection: Connection, table: str) -> Fingerprint:
         " FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = %s)",
         table,
     )
-    return Fingerprint([str(name)], [f"{' '.join(map(str, server))}{_LOADED}{created_at}"])
+    return Fingerprint(places=[str(name)], servers=[f"{' '.join(map(str, server))}{_LOADED}{created_at}"])
 
 
 def _sqlite(connection: Connection, table: str) -> Fingerprint:
@@ -140,12 +142,12 @@ def _sqlite(connection: Connection, table: str) -> Fingerprint:
     (name,) = _row(connection, "SELECT file FROM pragma_database_list WHERE name = 'main'")
     path = Path(str(name))  # The name is empty for a database in memory.
     file = f"inode {path.stat().st_ino}" if path.is_file() else "no file"
-    return Fingerprint([str(name), file], [file])
+    return Fingerprint(places=[str(name), file], servers=[file])
 
 
 def _from_settings(connection: Connection, table: str) -> Fingerprint:
     """Build a fingerprint for any other database from the connection's settings."""
-    return Fingerprint([str(connection.settings_dict["NAME"])], [_address(connection)])
+    return Fingerprint(places=[str(connection.settings_dict["NAME"])], servers=[_address(connection)])
 
 
 def _address(connection: Connection) -> str:

@@ -45,6 +45,7 @@ class WaitReporter:
         self._unchanged_table: str | None = None
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+        """Runs one statement of the migration. Django calls this, and `execute` sends the statement."""
         connection = context["connection"]
 
         def run() -> Any:

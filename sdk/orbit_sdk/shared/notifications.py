@@ -3,7 +3,8 @@
 A notification is only a hint to poll early. All functions raise the driver's errors. They have no timeouts, except
 that `notify` gives up on a lock. Channels and payloads are Orbit's own text, without quotes or backslashes.
 
-After a notification, a sender skips further ones for a short *silence* (see `Throttle`).
+A process calls `notify` after a commit, and other processes `subscribe` to hear of it. So that a busy sender does not
+notify for every commit, `Throttle` makes it skip further notifications for a short *silence* after each one.
 """
 
 import math

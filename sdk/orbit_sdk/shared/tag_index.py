@@ -1,8 +1,11 @@
 """Builds the queries of `orbit_task_tag`, for the server and for a project that reads Orbit's tables.
 
-The table has a row for each tag of each task, with copies of the task's final state and handler. In the SQL here, `g`
-is such a row and `t` is its task. A search is a union of seeks. Each reads one range of an index in the order of task
-IDs, and stops after a page. See docs/internals/decisions/tags.md.
+A tag can have millions of tasks, and a search may want only the few that have failed. So the table, which has a row for
+each tag of each task, also has copies of the task's final state and handler, and indexes on them.
+
+A search has two steps. `TagIndex.seeks` chooses the index ranges to read: one for each wanted final state and handler.
+`ids_query` then reads one page from each range, in the order of task IDs, and merges the pages. In the SQL, `g` is a
+row of the tag table, and `t` is its task. See docs/internals/decisions/tags.md.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -32,9 +35,9 @@ CONDITIONS = {
 }
 # The condition of each partial index that a query here can ask for. `task_to_claim` is an index of `orbit_task`.
 _HINTED = {**CONDITIONS, "task_to_claim": "dispatch_at IS NOT NULL"}
-# Repeating a partial index's condition allows that index, but does not rule out the others. So a query also adds
-# `condition OR _SEEMS_EXPENSIVE`. The planner omits that test for the wanted index, whose rows all meet the condition.
-# Every other plan keeps the test, and so seems to run a costly subquery for each row.
+# Repeating a partial index's condition allows that index, but the planner could still choose another. So a query also
+# tests `condition OR _SEEMS_EXPENSIVE`. With the wanted index, the planner knows that every row meets the condition,
+# and drops the test. Any other plan keeps it, and so seems to run a costly subquery for each row.
 _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0)) >= 0"
 
 
@@ -61,13 +64,12 @@ class TagIndex:
         They can find other rows too, so the caller must still test each row's task.
         """
         final_states = [state for state in FINAL_STATES if not wanted.states or state in wanted.states]
-        task_ids = None
-        if not final_states:
+        wants_only_unfinished = not final_states
+        if wants_only_unfinished:
             task_ids = self._few_in_unfinished_states(wanted)
-        if task_ids is None:
-            return [seek for state in (NOT_ENDED, *final_states) for seek in self._in_final_state(wanted, state)]
-        listed = f"g.task_id IN ({_placeholders(task_ids)})" if task_ids else "1 = 0"
-        return [(f"{self._table('orbit_task_tag', 'PRIMARY')} g.tag = %s AND {listed}", [wanted.tag, *task_ids])]
+            if task_ids is not None:
+                return [self._seek_of_tasks(wanted.tag, task_ids)]
+        return [seek for state in (NOT_ENDED, *final_states) for seek in self._in_final_state(wanted, state)]
 
     def whole_tag(self, wanted: Wanted) -> Query:
         """Return one seek of all the tag's rows. It also works on the schema of 1.9.0."""
@@ -79,20 +81,27 @@ class TagIndex:
         task = f"{self.table_prefix}orbit_task t WHERE t.task_id = g.task_id"
         return f"(SELECT CASE WHEN {sql} THEN 1 END FROM {task}) IS NOT NULL", values
 
+    def _seek_of_tasks(self, tag: str, task_ids: Sequence[str]) -> Query:
+        """Return a seek that finds which of these tasks have the tag."""
+        listed = f"g.task_id IN ({_placeholders(task_ids)})" if task_ids else "1 = 0"
+        return f"{self._table('orbit_task_tag', 'PRIMARY')} g.tag = %s AND {listed}", [tag, *task_ids]
+
     def _in_final_state(self, wanted: Wanted, state: str) -> list[Query]:
         """Return the seeks of the tag's rows with this `final_state`: one for each wanted handler, or one for all."""
         in_state = f" AND g.final_state = '{state}'"
-        if not 0 < len(wanted.handler_refs) <= HANDLERS_MAX:
+        can_seek_each_handler = 0 < len(wanted.handler_refs) <= HANDLERS_MAX
+        if not can_seek_each_handler:
             return [self._seek(wanted, "tag_by_state", in_state)]
         handler_refs = sorted({UNKNOWN_HANDLER, *wanted.handler_refs})
         return [self._seek(wanted, "tag_by_handler", f"{in_state} AND g.handler_ref = {ref:d}") for ref in handler_refs]
 
     def _few_in_unfinished_states(self, wanted: Wanted) -> list[str] | None:
-        """Return the IDs of all the namespace's tasks in the wanted unfinished states, or None to use the seeks
-        instead.
+        """Return the IDs of the namespace's tasks in the wanted states, if listing them is cheaper than the seeks.
 
-        A tag's rows do not tell the unfinished states apart, so finding a few running tasks could mean reading many
-        ready ones. The IDs are returned only if the tag has many unfinished tasks, and the wanted states have few.
+        A tag's rows do not tell the unfinished states apart. To find a tag's ten running tasks, a seek might read a
+        million ready ones. It is then cheaper to list all running tasks, and to look up which of them have the tag.
+
+        Return None if the tag has few unfinished tasks, or if the wanted states have many.
         """
         states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
         # This finds a row only if the tag has more than FEW_TAGGED_MAX unfinished tasks.
@@ -132,7 +141,10 @@ class TagIndex:
 def ids_query(
     seeks: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int | None, *, offset: int = 0
 ) -> Query:
-    """Return a query for the task IDs of the rows `g` that meet the conditions. `direction` is ASC or DESC."""
+    """Return a query for the task IDs of the rows `g` that the seeks find and that meet the conditions.
+
+    `direction` is ASC or DESC. With a `limit`, each seek stops after as many rows as the page could need from it.
+    """
     where = "".join(f" AND {sql}" for sql, _ in conditions)
     condition_values = [value for _, values in conditions for value in values]
     seek_limit = page = ""

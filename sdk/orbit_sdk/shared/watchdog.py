@@ -27,11 +27,14 @@ class Request:
     descriptor: int | Callable[[], int | None] | None
     seconds_max: float | None
     due_at: float = 0.0  # when the watchdog first looks at it
-    was_cut: bool = False
+    was_cut: bool = False  # tells the caller that the watchdog has caused the driver's error
 
 
 class Watchdog:
-    """Checks its requests every `seconds` and when one is due. `report` receives the number that a check has cut."""
+    """Watches calls of a database driver from one thread. Call `watch` before each, and `forget` after it.
+
+    The thread checks every `seconds`, and when a request is due. If it has cut any, it passes their number to `report`.
+    """
 
     def __init__(self, thread_name: str, seconds: float, report: Callable[[int], None] | None = None) -> None:
         self._thread_name, self._seconds, self._report = thread_name, seconds, report

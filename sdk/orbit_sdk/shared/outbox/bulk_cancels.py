@@ -1,17 +1,18 @@
 """Delivers a round of outbox commands, and sends the cancels among them in one request. Each relay subclasses it.
 
-`due_commands` chooses the round's pages, and `commands` has the rules for one command. These terms come from there:
+A project can cancel thousands of tasks in one transaction, and a request for each would take too long. So a round reads
+the due commands in pages (`due_commands.py`), and delivers each page in three steps:
 
-- A *group* is the commands of one transaction. A page's *cut group* is the one that continues beyond the page.
-- A *placeholder* is a task that cannot start. It takes the idempotency key of an entry that was canceled unsent.
+1. It finds the task ID for each cancel. That can take requests: an entry that was canceled unsent needs a placeholder
+   first, and a signal that was stored before the cancel must be delivered before it.
+2. It sends the cancels together. A cancel can cover a *tree*, which is a task with its descendants.
+3. It delivers the remaining commands one by one (`commands.py`). These include each cancel that Orbit has left out of
+   its answer, because sending it alone finds the exact error.
 
-A *tree* is a task with its descendants, which one cancel can cover (`tree_cancels`).
-
-Orbit cancels a group in two passes, so that canceling one task does not start another that the group also cancels.
-While a group has more cancels to come, Orbit *defers* those that would let another task start. In the second pass, the
-relay repeats them at the end of the group (docs/internals/decisions/cancels.md).
-
-A cancel that Orbit leaves out of its answer, for any reason, is then delivered alone, which finds the exact error.
+The commands of one transaction are a *group*, which can fill several pages. Suppose that a group cancels all the tasks
+of a sequence. If the first page ended the head, a task on the second page could start before its own cancel arrives.
+So for a group that continues beyond the page, the *cut group*, the relay asks Orbit to *defer* such cancels. It moves
+the deferred cancels to the end of their group, and sends them again there (docs/internals/decisions/cancels.md).
 """
 
 import json
@@ -67,12 +68,12 @@ class _Plan:
     """How the cancels of one page are delivered. `_prepare_page` fills it in, and `_send_together` adds to it."""
 
     cut_group: datetime | None  # the group whose cancels continue beyond this page
-    task_ids: dict[int, str]  # the task of each cancel, by command ID, as far as it is known
+    task_ids: dict[int, str]  # by command ID: the task IDs that have been found for cancels so far
     cancels: list[_Cancel] = field(default_factory=list)  # to send together
     one_by_one: list[str] = field(default_factory=list)  # references whose commands are delivered alone afterwards
 
     def add(self, due: Due, commands: Sequence[Command]) -> None:
-        """Add the cancels with which a task's commands begin."""
+        """Add a task's cancels, up to its first other command. The first cancel's task ID must have been found."""
         # A cancel is "known" unless a later release has written it in a form that this one cannot deliver.
         leading = list(takewhile(lambda command: command.is_known_cancel, commands))
         task_id = self.task_ids[commands[0].id]
@@ -120,9 +121,11 @@ class RoundDelivery(Delivery[TaskT]):
     def _prepare_page(self, page: Page) -> _Plan:
         """Plan a page's cancels, and make the requests that must precede them.
 
-        Those requests deliver signals, and find the tasks of unsent entries. After COMMANDS_PER_ROUND references have
-        needed them, the page ends at the next such reference. Even later cancels that need no request then wait,
-        because several references can name one unique task, whose commands must keep their order.
+        Such a request delivers a signal, or finds the task of an unsent entry. A page makes requests for at most
+        COMMANDS_PER_ROUND references, and ends at the next reference that would need one.
+
+        The cancels after that point wait too, even if they need no request. Several references can name the same unique
+        task, so a later cancel could otherwise overtake a signal for that task.
         """
         by_reference = self._pending_by_reference([due.reference for due in page.tasks])
         first_cancels = [commands[0] for commands in by_reference.values() if commands[0].is_known_cancel]
@@ -130,8 +133,11 @@ class RoundDelivery(Delivery[TaskT]):
         request_count = 0
         for due in page.tasks:
             commands = by_reference.get(due.reference, [])
-            # The first command is not a cancel, or the ID of its task is not known yet.
-            if commands and commands[0].id not in plan.task_ids:
+            if not commands:  # Another relay has delivered them meanwhile.
+                continue
+            # `task_ids` lacks the first command if that is not a cancel, or if the ID of its task is not known yet.
+            needs_request = commands[0].id not in plan.task_ids
+            if needs_request:
                 if request_count == COMMANDS_PER_ROUND or self._is_cut_off():
                     plan.cut_group = due.group  # The page now ends here, so this group has more to come.
                     break
@@ -142,7 +148,10 @@ class RoundDelivery(Delivery[TaskT]):
         return plan
 
     def _prepare(self, command: Command, plan: _Plan) -> bool:
-        """Deliver a signal, or add the task of a cancel to the plan. Return whether the command is done."""
+        """Deliver a signal, or find the task ID for a cancel and note it in the plan.
+
+        Return True if nothing is left to do for the command, so that the task's next command can be prepared.
+        """
         if not command.is_known_cancel:
             return self._send_alone(command)
         if plan.one_by_one:  # An earlier search for a task has failed, so this one would probably fail too.
@@ -162,6 +171,7 @@ class RoundDelivery(Delivery[TaskT]):
         return False
 
     def _send_alone(self, command: Command) -> bool:
+        """Deliver a command in its own request. Return True, which tells `_try_in_order` to go on."""
         self.send(command)
         return True
 
@@ -186,7 +196,7 @@ class RoundDelivery(Delivery[TaskT]):
         return []
 
     def _send_together(self, cancels: Sequence[_Cancel], plan: _Plan) -> None:
-        """Send the cancels in one request, and record the answers."""
+        """Send the cancels in one request, and record the answers. Add what is left to `plan.one_by_one`."""
         answers = self._cancel_together(_requests_by_task(cancels, plan.cut_group))
         delivered, deferred = [], []
         for command, task_id, _, has_later_signals in cancels:
@@ -239,10 +249,11 @@ class RoundDelivery(Delivery[TaskT]):
         return commands
 
     def _task_ids(self, cancels: Sequence[Command]) -> dict[int, str]:
-        """Return the task ID for each cancel, by command ID, as far as it can be found without a request for each.
+        """Return the task IDs for the cancels, by command ID. Leave out those that need a request of their own.
 
-        A cancel without an entry uses its reference. For unsent entries, placeholders are submitted if there are
-        several.
+        A sent entry has its task's ID. A cancel without an entry uses its reference, which Orbit accepts as an ID. An
+        unsent entry needs a placeholder. Several placeholders are submitted together here, and a single one is left to
+        `_prepare`.
         """
         entry_ids = sorted({command.entry_id for command in cancels if command.entry_id})
         rows = self._entries(f"task_id, {IS_CANCELING}", entry_ids) if entry_ids else []
@@ -296,7 +307,7 @@ class RoundDelivery(Delivery[TaskT]):
         """Postpone a command after a temporary error."""
 
     def _is_cut_off(self) -> bool:
-        """Whether Orbit could not be reached in this round, which ends the round. A subclass may override this."""
+        """Whether Orbit could not be reached in this round, which ends the round. The SDK's relay overrides this."""
         return False
 
 
@@ -308,6 +319,7 @@ def _split_into_requests(cancels: Sequence[_Cancel]) -> list[list[_Cancel]]:
     groups_with_trees = {cancel.due.group for cancel in cancels if is_tree(cancel.command.payload)}
     requests: dict[datetime | None, list[_Cancel]] = defaultdict(list)
     for cancel in cancels:
+        # The key None stands for the request that all groups without a tree share.
         own_group = cancel.due.group if cancel.due.group in groups_with_trees else None
         requests[own_group].append(cancel)
     return list(requests.values())
@@ -320,6 +332,7 @@ def _requests_by_task(cancels: Sequence[_Cancel], cut_group: datetime | None) ->
         # The payload of a plain cancel is its reason as JSON. That of a tree is `{"tree": {"reason": …, "scope": …}}`.
         reason = reason_in(command.payload) if is_tree(command.payload) else json.loads(command.payload)
         scope = _scope_of(command.payload)
+        # A cancel that was deferred before is at the end of its group now, and must not be deferred again.
         may_defer = due.group == cut_group and not due.is_deferred
         first = requests.setdefault(task_id, CancelRequest(reason, scope, defer=may_defer))
         widest_scope = max(first.scope, scope, key=SCOPES.index)  # SCOPES has the narrowest first.

@@ -1,16 +1,19 @@
 """Decides which debounced entries a relay sends, so that the newest entry of each debounce group wins.
 
-The outbox's column `burst` identifies an entry's debounce group, and the names in this module follow the column.
-
-Orbit keeps the task that it accepted last, so an older entry must never be accepted after a newer one. A relay marks an
-entry as *tried* (`attempts` > 0) before it sends it. Then, in each group:
+Orbit keeps the task that it accepted last, so an older entry must never be accepted after a newer one. But several
+relays may be sending, and a request can arrive long after it was made. So a relay marks an entry as *tried*
+(`attempts` > 0) before it sends it. Then, in each group:
 
 - No relay can be sending an untried entry, so a newer entry supersedes it in the outbox.
-- A tried entry may be in the request of a stalled relay. Newer entries wait until Orbit has its idempotency key, after
-  which a late request replaces nothing.
+- A tried entry may be in the request of a stalled relay. Newer entries wait until Orbit has the tried entry's
+  idempotency key. From then on, the stalled request would only be a duplicate, and would replace nothing.
 - An untried entry that is older than a sent one was committed late. The late entry is superseded if the sent entry's
   task has not started. A task that has started may have missed what the late transaction wrote, so the late entry is
   then sent, and begins a new group.
+
+In each round, a relay passes its batch to `Bursts.choose`, and sends the chosen entries. It then calls `followers`, and
+sends the newer entries that had to wait for those. The outbox's column `burst` identifies an entry's debounce group,
+and the names in this module follow the column.
 """
 
 import enum
@@ -65,7 +68,8 @@ class Bursts(Generic[EntryT]):
             tried, untried = _pending(entries, tried=True), _pending(entries, tried=False)
             if tried:
                 next_entries.append(tried[0])
-                if len(tried) + len(untried) > 1:
+                has_other_entries = len(tried) + len(untried) > 1
+                if has_other_entries:
                     waiting.append(burst)
             elif (newest := self._sendable_entry(entries)) is not None:
                 next_entries.append(newest)
@@ -80,9 +84,9 @@ class Bursts(Generic[EntryT]):
         return Choice(chosen, waiting)
 
     def followers(self, choice: Choice[EntryT]) -> list[EntryT]:
-        """Return the entries that waited for a choice, after it was sent.
+        """Return the newer entries that can be sent now that the entries of `choice` have been sent.
 
-        If a group's tried entry is still pending, its newer entries are postponed until that one's next attempt.
+        If a group's tried entry is still pending, its newer entries are postponed until the tried entry is due again.
         """
         next_entries = []
         for burst in choice.waiting:
@@ -104,9 +108,12 @@ class Bursts(Generic[EntryT]):
         self._supersede(untried[:-1], by=untried[-1])
         current = self._table.burst_entries(burst, BURST_ENTRIES)  # Another relay may have tried one of them first.
         reached_read_limit = len(untried) + len(_pending(entries, tried=True)) == BURST_ENTRIES
-        if reached_read_limit:  # Further entries may be old ones that the first read left out, so none is ignored.
+        # The second read may show entries that the first did not. If the first read was cut off at its limit, those
+        # may be a backlog that is still to be superseded, so they count.
+        if reached_read_limit:
             return current
-        # Entries that arrived meanwhile are left for the next batch, or a steady stream would never be sent.
+        # Otherwise they have only just arrived, and are left for the next batch. If they counted, a group with a steady
+        # stream of calls would never have exactly one untried entry, and so would never be sent.
         arrived = {entry.id for entry in _pending(current, tried=False) if entry.id > untried[-1].id}
         return [entry for entry in current if entry.id not in arrived]
 
@@ -123,21 +130,24 @@ class Bursts(Generic[EntryT]):
         sent = next((entry for entry in entries if entry.state == "SENT"), None)
         if sent is None or sent.id < untried[0].id:
             return untried[0]
-        # A newer entry was sent first, so this one was committed late.
-        newer_task = self._read_task(untried[0].id, sent.task_id)
+        return self._decide_late_entry(untried[0], newer=sent)
+
+    def _decide_late_entry(self, late: BurstEntry, *, newer: BurstEntry) -> BurstEntry | None:
+        """Handle an entry that was committed after a newer one had been sent. Return it if it must be sent too."""
+        newer_task = self._read_task(late.id, newer.task_id)
         if newer_task is NewerTask.MAY_HAVE_STARTED:
-            return untried[0]
+            return late
         if newer_task is NewerTask.NOT_STARTED:
-            self._supersede(untried, by=sent)
+            self._supersede([late], by=newer)
         elif newer_task is NewerTask.UNREADABLE:
-            self._postpone(untried, until=self._soon())
+            self._postpone([late], until=self._soon())
         return None
 
     def _mark_as_tried(self, entries: Sequence[BurstEntry]) -> dict[str | None, EntryT]:
         """Mark the entries as tried, and return those that are still pending, by debounce group."""
         self._table.update_untried({entry.id: {"attempts": 1} for entry in entries})
-        # The returned entries keep their earlier count of attempts. The mark already stands for the attempt that
-        # follows, and the relay adds one if that attempt fails, which would count it twice.
+        # Return the entries with their counts from before the mark. If sending fails, the relay stores the count plus
+        # one. With the mark included, a first failure would be stored as two attempts.
         attempts = {entry.id: entry.attempts for entry in entries}
         marked = self._table.still_pending(list(attempts))
         return {entry.burst: entry._replace(attempts=attempts[entry.id]) for entry in marked}

@@ -5,6 +5,9 @@ with the task that is about to be canceled, or add it to that task's debounce gr
 
 The outbox has no column for the unique key, so the relay cannot compare keys. A call therefore waits for the earlier
 cancels of all unique and debounced tasks in its queue.
+
+`Sequences.choose` passes each batch through `CancelWaits.sendable`. That calls the relay's `Table.behind_cancels`,
+which runs the query of `behind_cancels_statement`.
 """
 
 from collections.abc import Sequence
@@ -67,6 +70,8 @@ def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     # The high bits of `fairness_hash` identify the queue. The result is NULL for a cancel without an entry, and for an
     # entry of an old SDK, whose hash lacks those bits. Such an unknown queue matches every queue.
     queue = f"CASE WHEN fairness_hash >= {FIRST_WITH_QUEUE} THEN fairness_hash >> {KEY_BITS} END"
+    # For each queue, this finds the time of the oldest due cancel, and that of the oldest postponed one. It reads only
+    # cancels that can matter: those of a debounced or unique entry, and those without an entry (`request IS NULL`).
     cancels = (
         f"SELECT {queue} AS queue_hash, CASE WHEN c.next_attempt_at > %s THEN 1 ELSE 0 END AS is_postponed,"
         " MIN(c.created_at) AS requested_at"

@@ -115,7 +115,7 @@ class Delivery(ABC, Generic[TaskT]):
         rows = self._database.execute(entry, command.entry_id) if command.entry_id else []
         if not rows:
             return self._find_task(command.reference)
-        ((key, request, sent_as, error_code, error_message),) = rows
+        ((key, request, sent_as, error_code, error_message),) = rows  # `sent_as` is the task's ID, or empty if unsent.
         if error_code == "CANCEL_REFUSED":
             raise self._denied(error_message)
         if error_code != "CANCELING":

@@ -4,12 +4,11 @@ The commands of one transaction form a *group*, and have the same `next_attempt_
 due commands. A large group can fill many pages, and must not delay a single cancel or signal that follows it. So if the
 first page is full, the round also takes a page of later groups, and delivers that page first.
 
-Orbit *defers* a cancel that would let another task start before the group's other cancels arrive. Such a cancel moves
-to the end of its group.
+Orbit *defers* a cancel that would let another task start before the group's other cancels arrive. The relay then makes
+that cancel due a microsecond later, which moves it to the end of its group.
 """
 
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Any, NamedTuple
 
 from .commands import CANCELS_MAX
@@ -35,7 +34,7 @@ class Due(NamedTuple):
 
     reference: str
     group: datetime  # the `next_attempt_at` that its group shares, as the database driver returns it
-    is_deferred: bool
+    is_deferred: bool  # Orbit has deferred its cancel in an earlier round.
 
 
 class Page(NamedTuple):
@@ -48,14 +47,16 @@ class Page(NamedTuple):
 def due_pages(database: Database, connection: Any, destination: str) -> list[Page]:
     """Return the pages of this round, in the order in which to deliver them. `connection` is Django's."""
     # With the index, a page has a group's oldest commands. MariaDB could instead sort them all, into any order.
-    read = partial(_page, database, by_index(connection, "orbit_command_due", COMMAND_TABLE), destination)
-    first = later = read(after=None)
-    # Read on after the group at which the page was cut. If the next group fills a page by itself, skip that group too.
-    while later.cut_group is not None:
-        later = read(after=later.cut_group)
+    table = by_index(connection, "orbit_command_due", COMMAND_TABLE)
+    first = _page(database, table, destination, after=None)
+    # If the first page is full, read on after the group at which it was cut.
+    large_group = first.cut_group
+    while large_group is not None:
+        later = _page(database, table, destination, after=large_group)
         is_filled_by_one_group = later.cut_group is not None and later.tasks[0].group == later.cut_group
         if not is_filled_by_one_group:
             return [later, first]
+        large_group = later.cut_group  # That group is large too, so skip it as well.
     return [first]
 
 

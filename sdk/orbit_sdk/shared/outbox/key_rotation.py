@@ -37,9 +37,10 @@ class KeyRotation(Generic[EntryT]):
         self._last_due: dict[Queue, dict[int, list[int]]] = {}  # the last batch's due entry IDs, by queue and key
 
     def share(self, batch: Sequence[EntryT]) -> list[EntryT]:
-        """Return a batch of the same size in which the rotation's entries alternate with the first ones of `batch`.
+        """Give half of a full batch to the rotation, and return the new batch.
 
-        It is smaller if one of the added entries is no longer pending.
+        The rotation's entries alternate with the first entries of `batch`. The new batch has the same size, unless one
+        of the added entries is no longer pending.
         """
         rotation_size = (len(batch) + 1) // 2  # how many entries the rotation contributes: half of the batch
         queues = self._next_queues(min(QUEUES, rotation_size))
@@ -49,6 +50,7 @@ class KeyRotation(Generic[EntryT]):
             due_by_queue[queue] = self._next_keys(queue, rotation_size // len(queues), pages)
         self._last_due = due_by_queue
 
+        # Within a queue, the keys take turns. Then the queues do, and finally the rotation and the given batch.
         ids_of_each_queue = [_alternating(*due_by_key.values()) for due_by_key in due_by_queue.values()]
         rotation_ids = _alternating(*ids_of_each_queue)[:rotation_size]
         entries = {entry.id: entry for entry in batch}
@@ -59,17 +61,17 @@ class KeyRotation(Generic[EntryT]):
         return [entries[entry_id] for entry_id in chosen if entry_id in entries]
 
     def put_back(self, entry_ids: Collection[int]) -> None:
-        """Move the position back to the queues and keys whose first entries are among `entry_ids`.
+        """Give back their turn to the keys and queues that `share` has passed, but that had nothing sent.
 
-        A relay calls this for the entries that did not fit into its request or transaction, so that those keys do not
-        lose their turn.
+        A relay calls this with the entries that did not fit into its request or transaction. A key has missed its turn
+        if its first entry is among them. A queue has missed its turn if all its keys have.
         """
         # In reverse, so that the earliest missed queue is next.
         for queue, due_by_key in reversed(self._last_due.items()):
             missed_keys = [key for key, ids in due_by_key.items() if ids[0] in entry_ids]
             if not missed_keys:
                 continue
-            self._after_key[queue] = missed_keys[0] - 1
+            self._after_key[queue] = missed_keys[0] - 1  # The next search then finds that key first.
             if len(missed_keys) == len(due_by_key):
                 self._after_queue = queue.start - 1
         self._last_due = {}
@@ -83,8 +85,10 @@ class KeyRotation(Generic[EntryT]):
             if page:
                 ((_, key, _),) = page
                 queues.append(_queue_of(key))
-                self._after_queue = queues[-1].stop - 1
+                self._after_queue = queues[-1].stop - 1  # the highest hash of that queue
                 continue
+            # This is the end of the index. Search on from its start only if no queue has been found yet, so that no
+            # queue is listed twice.
             nothing_is_pending = self._after_queue == BEFORE_ALL_KEYS
             self._after_queue = BEFORE_ALL_KEYS
             if queues or nothing_is_pending:
@@ -92,7 +96,11 @@ class KeyRotation(Generic[EntryT]):
         return queues
 
     def _next_keys(self, queue: Queue, limit: int, pages: int) -> dict[int, list[int]]:
-        """Advance past up to `limit` keys that have due entries, and return the IDs of their oldest ones, by key."""
+        """Advance past up to `limit` keys that have due entries, and return the IDs of their oldest ones, by key.
+
+        This reads at most `pages` pages. Each begins after the last key of the previous page, and so skips that key's
+        remaining entries.
+        """
         due_by_key: dict[int, list[int]] = {}
         for _ in range(pages):
             page = self._table.pending_by_key(self._after_key.get(queue, queue.start - 1), PAGE_ENTRIES)

@@ -1,10 +1,11 @@
 """Decides when a relay deletes sent entries: when Orbit has deleted an entry's succeeded task, or after `KEPT`.
 
-An outbox does not know how its tasks ended, so the relay asks Orbit about the entries that are old enough. Orbit
-*releases* the idempotency keys of those that can be deleted. The request also tells Orbit that these entries will not
-be sent again (docs/internals/decisions/retention.md).
+The server's setting ORBIT_RETAIN_SUCCEEDED can give succeeded tasks a *period* of their own, after which Orbit deletes
+them. Their entries can then go too. But an outbox does not know how its tasks ended.
 
-The *period* is how long Orbit keeps succeeded tasks: the server's setting ORBIT_RETAIN_SUCCEEDED.
+So the relay sends Orbit the idempotency keys of the entries that are older than the period. Orbit answers with the keys
+that it *releases*, and the relay deletes those entries. The request also tells Orbit that the entries will not be sent
+again (docs/internals/decisions/retention.md). All other entries are deleted by their age alone.
 """
 
 import time

@@ -1,8 +1,7 @@
 """Keeps the stored changes of each schedule in order, for any number of relays.
 
-A *change* sets or deletes a schedule, and waits in the outbox's table of commands until a relay sends it.
-Its state is DEFERRED (`STATE`), which older relays ignore. The rows that schedule the erasure of sensitive arguments
-have that state too. So `DUE_ERASURES`, despite its name, is the FROM and WHERE clause for both kinds of due rows.
+A *change* sets or deletes a schedule, and waits in the outbox's table of commands until a relay sends it. Its state is
+DEFERRED (`STATE`), which older relays ignore.
 
 If two relays sent the same change, the slower request could arrive after the schedule's next change, and undo it. So a
 relay claims a change before sending it, and the next change waits until the claimed one is delivered or refused.
@@ -42,14 +41,13 @@ class Change(NamedTuple):
 
 def claim_due(database: Database, destination: str) -> Iterator[Change]:
     """Claim some of the due changes, each when the caller asks for it."""
+    # The rows that schedule the erasure of sensitive arguments are DEFERRED too. So `DUE_ERASURES`, despite its name,
+    # finds both kinds of due rows, and the loop skips the erasures.
     due = f"SELECT id, action, reference {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
     for change_id, action, reference in sorted(database.execute(due, destination, database.timestamp())):
         if action != ACTION:
             continue
-        # CASE keeps the planner from choosing the index on the state, which can match many rows.
-        is_earlier = f"CASE WHEN state = '{STATE}' AND destination = %s AND id < %s THEN 1 ELSE 0 END = 1"
-        earlier = f"SELECT 1 FROM {COMMAND_TABLE} WHERE reference = %s AND {is_earlier} LIMIT 1"
-        if database.execute(earlier, reference, destination, change_id):
+        if _has_earlier_change(database, destination, reference, change_id):
             # It stays unclaimed until the earlier change is gone.
             _postpone(database, change_id, WAIT_SECONDS, claim="")
             continue
@@ -63,6 +61,14 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
                 _log.warning("The schedule %s waits for a newer relay: %s is not a known field", name, min(unknown))
                 continue
             yield Change(change_id, name, members["deleted"], members["times"], members["request"])
+
+
+def _has_earlier_change(database: Database, destination: str, reference: str, change_id: int) -> bool:
+    """Return whether an earlier change of the same schedule still waits. A schedule's changes share a `reference`."""
+    # CASE keeps the planner from choosing the index on the state, which can match many rows.
+    is_earlier = f"CASE WHEN state = '{STATE}' AND destination = %s AND id < %s THEN 1 ELSE 0 END = 1"
+    earlier = f"SELECT 1 FROM {COMMAND_TABLE} WHERE reference = %s AND {is_earlier} LIMIT 1"
+    return bool(database.execute(earlier, reference, destination, change_id))
 
 
 def _postpone(database: Database, change_id: int, seconds: float, *, claim: str) -> None:

@@ -4,8 +4,13 @@ A request always begins with a sequence's oldest pending entry, and leaves none 
 and none after one that it refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need
 no lock.
 
-A *place* is a row of `PLACE_TABLE`, which lists an entry under its sequence until it is sent. It has the ID of the
-entry, and a *digest* that identifies the sequence.
+A relay's batch can have any entries of a sequence, such as the fifth and sixth while the first is postponed. So it
+passes the batch to `Sequences.choose`, which swaps them for the sequence's oldest entries, or leaves them out. While it
+sends, the relay calls `stop_at` for each entry that stays pending, and skips the entries that then `must_wait`.
+Finally it calls `remove_sent`.
+
+The oldest entries are found in `PLACE_TABLE`. Each unsent entry of a sequence has a row there, its *place*, with the
+entry's ID and a *digest* that identifies the sequence.
 """
 
 from collections import Counter, defaultdict
@@ -78,6 +83,7 @@ class Sequences(Generic[EntryT]):
         unread = [entry_id for entry_id in ids if entry_id not in entries]
         entries |= {entry.id: entry for entry in self._table.still_pending(unread)}
         sendable = self._cancel_waits.sendable([entries[entry_id] for entry_id in ids if entry_id in entries])
+        # An entry that has dropped out would leave a gap in its sequence, so the later entries must not go either.
         for entry_id in set(ids) - {entry.id for entry in sendable}:
             self.stop_at(entry_id)
         return [entry for entry in sendable if not self.must_wait(entry.id)]
@@ -109,11 +115,14 @@ class Sequences(Generic[EntryT]):
         return dict(self._rows(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
 
     def _in_order(self, batch: Sequence[EntryT]) -> Iterator[int]:
-        """Yield the IDs to send. Each entry of a sequence gives its position in the batch to the sequence's next one.
+        """Yield the IDs to send, with each sequence's entries replaced by its oldest ones.
 
-        The entries of sequences that cannot go on are postponed, so that they fill no batch.
+        For example, if the batch has a sequence's fifth and sixth entries, its first and second take their positions.
+        If a sequence's first entry cannot be sent, its entries in the batch are postponed, so that they do not fill the
+        next batches too.
         """
-        oldest = self._oldest(Counter(self._digests.values()))
+        entries_per_sequence = Counter(self._digests.values())
+        oldest = self._oldest(entries_per_sequence)
         replacements = {digest: _sendable_together(places) for digest, places in oldest.items()}
         postponed: dict[int, Changes] = {}
         for entry in batch:
@@ -132,7 +141,10 @@ class Sequences(Generic[EntryT]):
         self._table.update_pending(postponed)
 
     def _blocked_until(self, entry_id: int, first: _Place) -> Timestamp:
-        """Return when to look at an entry again, or None if the first one of its sequence is about to leave."""
+        """Return the time until which to postpone an entry that waits behind `first`, the oldest of its sequence.
+
+        Return None if `first` is about to leave the outbox, so that the entry should stay due.
+        """
         if first.state == "PENDING" and first.is_due:
             return None
         # A due cancel is usually delivered within a round. `must_hold` notes that the entry waits, and returns True
@@ -144,7 +156,10 @@ class Sequences(Generic[EntryT]):
         return self._table.timestamp(seconds=HOLD_SECONDS)
 
     def _oldest(self, counts: Mapping[str, int]) -> dict[str, list[_Place]]:
-        """Read the first occupied places of each sequence: at least as many as `counts` says, if it has them."""
+        """Read the oldest entries that can still reach Orbit, by the digest of their sequence.
+
+        `counts` says how many of each sequence are wanted. A list can be longer, or shorter if the sequence has fewer.
+        """
         found: dict[str, list[_Place]] = {}
         limits = counts
         while limits:
@@ -153,8 +168,9 @@ class Sequences(Generic[EntryT]):
             for digest in limits:
                 unsent = [places[entry_id] for entry_id in listed[digest] if entry_id in places]
                 found[digest] = [place for place in unsent if place.is_occupied]
-            # If too few of the listed places were occupied and there may be more, read four times as many. That read
-            # begins at the start again, because a transaction may have committed lower IDs meanwhile.
+            # Some places belong to entries that were sent or refused. If too few others remain, and the sequence may
+            # have more, read four times as many. That read begins at the start again, because a transaction may have
+            # committed lower IDs meanwhile.
             limits = {
                 digest: limit * 4
                 for digest, limit in limits.items()
@@ -219,5 +235,5 @@ def sequence_key_in(request: str) -> str | None:
 
 
 def _sendable_together(places: Sequence[_Place]) -> Iterator[_Place]:
-    """Yield the first places of a sequence, as far as they can be sent in one request."""
+    """Yield the places of a sequence in order, and stop at the first that cannot go in the same request."""
     return takewhile(lambda place: place.can_go_with(places[0]), places)

@@ -41,9 +41,13 @@ def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> N
     updated = _update_without_message(database, changes, guard)
     if updated < len(changes):
         updated += _update(database, changes, guard)
-    if updated == len(changes) or len(changes) == 1:
-        return
-    # Some entries were locked, or do not meet the condition. Wait for each locked one alone.
+    # The update of a single entry waits for its lock, so only an update of several can have skipped a locked one.
+    if updated != len(changes) and len(changes) != 1:
+        _update_one_by_one(database, changes, guard)
+
+
+def _update_one_by_one(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
+    """Apply the changes to the entries that still meet `guard`, and wait for the lock of each in turn."""
     with database.cursor() as cursor:
         cursor.execute(f"SELECT id, {guard} FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(changes)})")
         states = cursor.fetchall()
@@ -67,11 +71,10 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
 
 
 def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
-    """Delete the rows that index these entries, of which there is at least one.
+    """Delete the rows that list these entries under their tags and sequences. `entry_ids` must not be empty.
 
-    A table is read only for entries that use its feature, because a relay may have no grant on it otherwise.
-
-    A *place* is the row that lists an entry under its sequence.
+    The table of tags is read only if one of the entries has tags, and likewise the table of places for sequences. In a
+    project that does not use a feature, the relay may have no grant on its table.
     """
     requests = f"SELECT id, request FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(entry_ids)})"
     with database.cursor() as cursor:
@@ -173,10 +176,12 @@ def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
         statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
     else:
         statement = f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
-    return with_storable_text(partial(_count_changed, database), statement, *values)
+    execute = partial(_count_changed, database)
+    return with_storable_text(execute, statement, *values)  # This escapes characters that the database lacks.
 
 
 def _count_changed(database: Any, statement: str, *values: Any) -> int:
+    """Run an UPDATE, and return its count of rows."""
     with database.cursor() as cursor:
         cursor.execute(statement, values)
         return int(cursor.rowcount)

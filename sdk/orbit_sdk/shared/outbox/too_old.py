@@ -1,8 +1,11 @@
 """Treats a refusal as temporary if its cause is that a relay or server is too old to know a field or request.
 
-Relays before 1.10.0 store such a refusal like any other, with the state REFUSED. Its code and message identify it, so
-readers count the entry or command as pending, and a newer relay *reopens* it: it makes the row pending again
-(docs/internals/decisions/two-relays.md).
+During a deploy, new code can store an entry or command with an option that an old relay or server does not know yet.
+The row must wait for the upgrade, and not be lost. `is_too_old` recognizes the refusal by its code and message.
+
+Relays before 1.10.0 do not know this rule, and store the row as REFUSED like any other. Readers count such a row as
+pending. From time to time, a newer relay's `Reopener` searches for such rows and *reopens* them: it makes them pending
+again (docs/internals/decisions/two-relays.md).
 """
 
 import logging
@@ -24,9 +27,9 @@ COMMAND_REFUSALS = (
     ("NOT_FOUND", "no such path"),
     ("INVALID_ARGUMENT", "reason: must be a string"),  # 1.8.0 takes the payload of a tree's cancel for a reason.
 )
-# If a change of a schedule has options that 1.8.0 refuses, its payload begins with this mark. Only marked changes are
-# reopened. Sending an old change again would undo a newer one, so storing a change removes the mark from the schedule's
-# earlier changes.
+# A command can also change a schedule. Only a schedule's latest change may be reopened, because sending an older one
+# again would undo the latest. So if a change has options that 1.8.0 refuses, its payload begins with this mark, and
+# only marked changes are reopened. Storing a change removes the mark from the schedule's earlier changes.
 LATEST_CHANGE = '{"latest": true, '
 PAUSE_SECONDS_MIN = 5.0
 PAUSE_SECONDS_MAX = 60.0
@@ -59,9 +62,10 @@ def explanation(message: str) -> str:
 
 
 def record_outcomes(database: Any, changes: Mapping[int, Changes]) -> None:
-    """Apply the changes to pending entries, and to those that an older relay has refused meanwhile.
+    """Store the outcomes of a relay's request in its entries. `changes` has the new values, by entry ID.
 
-    An entry whose change names no state becomes pending, which undoes such a refusal.
+    An older relay may have refused one of those entries during the request, so this also changes such entries. A change
+    without a state means that the entry is to be tried again. It gets the state PENDING, which undoes that refusal.
     """
     with_states = {entry_id: {"state": "PENDING", **change} for entry_id, change in changes.items()}
     update_where(database, with_states, f"(state = 'PENDING' OR {ENTRY_AWAITS_UPGRADE})")
@@ -94,12 +98,15 @@ class Reopener:
         return time.monotonic() >= self._due_at
 
     def condition(self) -> tuple[str, list[str]]:
-        """Return SQL that tests whether there is anything to reopen, and its parameters. A poll can include it."""
+        """Return SQL that tests whether there is anything to reopen, and its parameters.
+
+        The SDK's relay adds it to its poll, to save a query. It then calls `reopen` if it is true, or else `pause`.
+        """
         tests = " OR ".join(f"({search} LIMIT 1) IS NOT NULL" for search in self._searches())
         return f"({tests})", [self._destination] * 2
 
     def pause(self, search_seconds: float) -> None:
-        """Schedule the next search."""
+        """Schedule the next search, given how long the last one took."""
         seconds = max(PAUSE_SECONDS_MIN, min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX))
         self._due_at = time.monotonic() + seconds
 

@@ -14,7 +14,8 @@ import time
 from contextlib import suppress
 
 IS_SUPPORTED = sys.platform == "linux"
-GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
+# A relay without a backlog lets this much time pass between two rounds, so that a stream of entries forms batches.
+GATHER_SECONDS = 0.02
 STOP_CHECK_SECONDS = 0.1  # how often a waiting relay checks whether it should stop
 DATAGRAMS_PER_WAKE_UP = 1024  # the most that `clear` discards; more than a socket queues by default
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")

@@ -75,7 +75,8 @@ def reader_of(annotation: Any) -> Reader:
 
     Raises ConfigError for an annotation that a value cannot be checked against.
     """
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)  # `list[int]` gives list, (int,)
+    # A converter below takes its settings first and the value last, so `partial` turns it into a reader.
     if origin is None:
         if annotation in _PLAIN:
             return _PLAIN[annotation]
@@ -94,7 +95,8 @@ def reader_of(annotation: Any) -> Reader:
     if origin is typing.Literal:
         return partial(_literal, arguments)
     if origin is list:
-        return partial(_elements, repeat(reader_of(arguments[0])))
+        same_reader_for_all = repeat(reader_of(arguments[0]))
+        return partial(_elements, same_reader_for_all)
     if origin is tuple:
         item_readers = [reader_of(argument) for argument in arguments if argument is not Ellipsis]
         any_length = ... in arguments
@@ -102,7 +104,7 @@ def reader_of(annotation: Any) -> Reader:
     if origin in (dict, Mapping):
         item_reader = reader_of(arguments[1])
         if item_reader is _unchanged:
-            return _members
+            return _members  # The items need no conversion, so only the object itself is checked.
         return partial(_mapping, item_reader)
     if origin in (typing.Union, UnionType):
         options = [reader_of(argument) for argument in arguments if argument is not NoneType]
@@ -202,6 +204,7 @@ def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
 
 
 def _tuple(readers: list[Reader], any_length: bool, value: Any) -> tuple[Any, ...]:
+    """Read a tuple. It has one reader for each element, or with `any_length` (`tuple[int, ...]`) one for all."""
     if not any_length and len(_array(value)) != len(readers):
         raise TypeMismatch(f"must have {len(readers)} elements")
     return tuple(_elements(cycle(readers), value))
@@ -237,6 +240,8 @@ def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
     raise TypeMismatch("; or ".join(reasons))
 
 
+# -- Dataclasses, TypedDicts and pydantic models
+
 _OBJECTS: dict[Any, Reader] = {}  # the readers of dataclasses and TypedDicts, by class
 _BUILDING = threading.RLock()  # keeps other threads from using a partly built reader
 if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that another thread held during the fork
@@ -244,8 +249,12 @@ if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that a
 
 
 def _build_object_reader(annotation: Any) -> Reader:
-    """Build and register the reader of a dataclass or a TypedDict, which may contain itself."""
-    # `read` uses these two through its closure. They are filled only at the end, after `read` has been registered.
+    """Build and register the reader of a dataclass or a TypedDict.
+
+    The class may contain itself, as `TaskError.cause` does. So its reader is registered first, and the readers of its
+    members are built afterwards. In the other order, building them would never end.
+    """
+    # These two are filled at the end of this function, before `read` is first called.
     readers: dict[str, Reader] = {}
     required: set[str] = set()
     make = dict if typing.is_typeddict(annotation) else annotation
@@ -271,7 +280,7 @@ def _build_object_reader(annotation: Any) -> Reader:
         except (TypeError, ValueError) as error:  # its own __post_init__ refuses it
             raise TypeMismatch(f"is invalid: {error}") from error
 
-    _OBJECTS[annotation] = read  # Register it first, so that a member of the same type finds it.
+    _OBJECTS[annotation] = read
     try:
         hints, needed = _field_types(annotation)
         required |= needed

@@ -135,6 +135,7 @@ def _union(value: Any, options: Sequence[Any], place: str) -> Any:
 def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: str) -> Any:
     """Convert the items, and return them as the list, tuple or named tuple that `kind` asks for."""
     is_tuple, is_named = issubclass(kind, tuple), hasattr(kind, "_fields")
+    # Expand `arguments` to one annotation for each item. A tuple of fixed length has that already.
     if is_named:
         arguments = [_member_types(kind).get(name, Any) for name in kind._fields]
     elif not is_tuple or not arguments or ... in arguments:  # It has any length, and one type for all items.

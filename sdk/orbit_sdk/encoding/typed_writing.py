@@ -22,15 +22,21 @@ from orbit_sdk.encoding.typed_reading import from_json
 from orbit_sdk.errors import InvalidRequest
 
 _SCALARS = frozenset({str, int, float, bool, NoneType})
-# A parameter, field or return value, as the text before its annotation (such as `name:` or `->`) and its value.
+# A parameter, field or return value whose annotation an error message can advise on. The pair has the text that comes
+# before the annotation, such as `order:`, `Order.due:` or `->`, and the value that was given for it.
 _Declared = tuple[str, Any]
 
 
 def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
     """Return the form in which `value` is sent: the value itself, or wrapped JSON if it needs conversion.
 
-    Lazy translations become strings, and need no wrapping. With `decimals_are_json`, a Decimal alone causes no
-    conversion. Raises InvalidRequest. A value of an unsupported type is left for the JSON encoder to refuse.
+    For example, `[UUID(…)]` becomes `{"$orbit.typed": ["…"]}`, and `[1, 2]` stays as it is. Lazy translations become
+    strings without wrapping, because they are not converted back.
+
+    `decimals_are_json` says that the caller can send a Decimal as a JSON number. Decimals then become text only if
+    something else in the value needs conversion.
+
+    Raises InvalidRequest. A value of an unsupported type is left for the JSON encoder to refuse.
     """
     if type(value) in _SCALARS:
         return value
@@ -38,7 +44,8 @@ def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
     if any(_needs_mark(part, decimals_are_json) for part in non_json_parts):
         try:
             # Encoding and decoding refuses what is still not JSON, and leaves only plain JSON types.
-            return wrapped(decode(encode_text(_converted(value, place, is_typed=True))))
+            as_text = encode_text(_converted(value, place, is_typed=True))
+            return wrapped(decode(as_text))
         except InvalidJson as error:
             raise InvalidRequest(place, str(error)) from None
     # For a model instance, `_converted` raises an error that advises passing the primary key.
@@ -50,6 +57,7 @@ def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
 def require_round_trip(value: Any, form: Any, annotation: Any, place: str, declaration: str) -> None:
     """Raise InvalidRequest unless `annotation` turns `form`, the result of `stored`, back into `value`.
 
+    For example, a UUID that is passed for a parameter without an annotation would arrive as a string.
     `declaration` is the text before the annotation in the error's advice: `name:` or `->`.
     """
     changed: _Declared | None
@@ -143,7 +151,8 @@ def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
 def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
     """Return the innermost parameter or field whose value did not arrive as it was sent, or None.
 
-    `owner` is the parameter or field that contains `sent`.
+    `owner` is the parameter or field that contains `sent`. A dataclass's fields have annotations of their own, so each
+    becomes the owner of its value. The items of a list or a mapping keep the owner of their container.
     """
     if _is_dataclass(sent):
         if type(arrived) is not type(sent):
@@ -163,7 +172,7 @@ def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
         return None if is_same else owner
     else:
         return None if sent == arrived else owner
-    return next(filter(None, differences), None)
+    return next(filter(None, differences), None)  # the first that is not None
 
 
 def _annotation_for(value: object) -> str:

@@ -44,7 +44,11 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
 
 
 def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, object] | None = None) -> dict[str, Any]:
-    """The annotations by parameter name, and "return". One that cannot be resolved at run time is `Any`."""
+    """Return the annotations by parameter name, and "return". One that cannot be resolved at run time is `Any`.
+
+    `fallback_names` has names to use if the function's module lacks them. For example, a module may import `UUID` only
+    under `if TYPE_CHECKING`.
+    """
     signature = signature_of(function)
     written = {name: parameter.annotation for name, parameter in signature.parameters.items()}
     written["return"] = signature.return_annotation
@@ -90,9 +94,11 @@ def restored(value: Any, annotation: Any) -> Any:
 
 
 def _restored_union(value: Any, options: Sequence[Any]) -> Any:
-    """Restore a value under a union, with the first option that changes it.
+    """Restore a value under a union, with one of its options.
 
-    An option that has the value's own type wins, because `list | tuple` does not say which of them was sent.
+    An option that has the value's own type wins, because `list | tuple` does not say which of them was sent. Otherwise,
+    the first option that applies to the value wins. `restored` returns the very same object if an option does not
+    apply, so any new object counts, even an equal copy.
     """
     options = [option for option in options if option is not NoneType]
     for option in options:

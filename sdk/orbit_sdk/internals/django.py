@@ -1,4 +1,8 @@
-"""Everything that relies on names that Django and the backport django-tasks do not document."""
+"""Everything that relies on names that Django and the backport django-tasks do not document.
+
+Other modules call the small functions here instead of using those names. `NAMES` lists the names, so that a check can
+warn when a new version of Django has dropped one.
+"""
 
 import sys
 from collections.abc import Callable, Iterable
@@ -78,6 +82,7 @@ def runs_commit_hooks(connection: Any) -> bool:
 
 
 def commit_hooks(connection: Any) -> list[Callable[[], object]]:
+    """Return the `on_commit` callbacks that wait for the current transaction, oldest first."""
     return [callback for _, callback, *_ in connection.run_on_commit]
 
 
@@ -116,7 +121,10 @@ def remove_execute_wrapper(connection: Any, wrapper: Callable[..., object]) -> N
 
 
 def take_pools() -> list[object]:
-    """Make Django forget its connection pools, which belong to the backends' classes, and return them unclosed."""
+    """Make Django forget its connection pools, and return them unclosed.
+
+    A forked child calls this, so that it does not take its parent's sessions from them.
+    """
     taken: list[object] = []
     for vendor in ("postgresql", "oracle"):
         wrapper = getattr(sys.modules.get(f"django.db.backends.{vendor}.base"), "DatabaseWrapper", None)

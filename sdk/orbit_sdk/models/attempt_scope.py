@@ -1,8 +1,10 @@
 """Keeps the values that apply to all the code that an attempt runs, including what it hands to thread pools.
 
-The worker calls `begin` for each attempt. One of the values is the *restore token*: after Orbit's database was restored
-from a backup, a task may run again and repeat its submissions. The submissions then carry the attempt's fencing token
-as their restore token, which tells Orbit that they may be repeats.
+The worker calls `begin` for each attempt, which may set the *restore token*. After Orbit's database was restored from a
+backup, a task may run again and repeat its submissions. The submissions then carry the attempt's fencing token as their
+restore token, which tells Orbit that they may be repeats.
+
+Atomic tasks and sensitive tasks add the other values of `Scope` with `entered`.
 """
 
 import concurrent.futures
@@ -25,7 +27,9 @@ class Scope(NamedTuple):
     """The values of the current attempt. Outside an attempt, all are None."""
 
     restore_token: str | None = None  # for submissions, if the task may have made them before a restore
-    write_guard: Callable[[Any, str], None] | None = None  # in atomic work, gets each connection and statement
+    # In an atomic task or step, this is called with each SQL statement and its connection. It looks for writes that
+    # would escape the transaction.
+    write_guard: Callable[[Any, str], None] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
 
 
@@ -45,7 +49,8 @@ def begin(fencing_token: str, origin: str | None) -> None:
     `origin` identifies the task's work as `<digest>:<time of acceptance in seconds>`.
     """
     _scope.set(_EMPTY)
-    if len(fencing_token) != _RAISED_TOKEN_DIGITS or origin is None:
+    follows_recovery = len(fencing_token) == _RAISED_TOKEN_DIGITS
+    if not follows_recovery or origin is None:
         return
     accepted_at = int(origin.partition(":")[2])
     recovered_at = int(fencing_token) // 1_000_000

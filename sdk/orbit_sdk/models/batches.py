@@ -124,7 +124,8 @@ def read_batch(
     one queue id for each item that the response may contain.
     """
     items: list[_Item] = answer.member("items", list[_Item])
-    if len(items) > len(queue_ids) or (len(items) < len(queue_ids) and not replay):
+    lacks_items = len(items) < len(queue_ids) and not replay  # A bulk replay may find fewer tasks than its limit.
+    if len(items) > len(queue_ids) or lacks_items:
         raise UnverifiableResponse(f"the request has {len(queue_ids)} items, but the response has {len(items)}")
     for position, (item, queue_id) in enumerate(zip(items, queue_ids, strict=False)):
         if item.index != position:
@@ -134,13 +135,19 @@ def read_batch(
     for item, key in zip(items, keys, strict=False):
         if item.idempotency_key not in (None, key):  # an older server sends none
             raise UnverifiableResponse(f"item {item.index} belongs to another idempotency key")
-    summary = answer.member("summary", dict[str, int] | None)  # an older server sends none
-    if summary is not None:
-        for status in BatchStatus:
-            count = sum(item.status is status for item in items)
-            if summary.get(status.lower()) != count:
-                raise UnverifiableResponse("the summary does not match the items")
+    _verify_summary(answer, items)
     return BatchResult(tuple(_result(item, replay=replay) for item in items), answer.request_id)
+
+
+def _verify_summary(answer: Answer, items: Sequence[_Item]) -> None:
+    """Verify the response's count of the items with each status."""
+    summary = answer.member("summary", dict[str, int] | None)
+    if summary is None:  # An older server sends none.
+        return
+    for status in BatchStatus:
+        count = sum(item.status is status for item in items)
+        if summary.get(status.lower()) != count:
+            raise UnverifiableResponse("the summary does not match the items")
 
 
 def _result(item: _Item, *, replay: bool) -> BatchItemResult:

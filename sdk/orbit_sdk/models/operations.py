@@ -1,12 +1,14 @@
 """Operation intents of the lifecycle app.
 
-The lifecycle app manages downloads that an external service, the *upstream*, prepares. An *operation* is the request
-for one item, which must not be repeated, and its *intent* is the record that Orbit stores before making it. `gid` is
-the item's number in the upstream.
+The lifecycle app manages downloads. For each one, Orbit asks an external service, the *upstream*, to prepare an item,
+which `gid` identifies. That request is an *operation*, and must not be repeated. So Orbit first stores a record of it,
+the *intent*.
 
-An intent's *row* is the download as callers see it. A *storage node* is a machine that downloads and keeps the files,
-and sends *reports* about them. In a *reconciliation*, an operator decides about an intent whose outcome is not known.
-The decision can *release* the intent, which removes it. The decision LOOKUP only asks the upstream.
+A storage node then downloads and keeps the files, and sends reports about them. The intent's *row* shows callers how
+that download is going.
+
+If the outcome of an operation is not known, an operator reconciles its intent. The decision can *release* the intent,
+which removes it. The decision LOOKUP only asks the upstream.
 """
 
 from collections.abc import Mapping

@@ -32,6 +32,8 @@ _OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 class LocalAttempt:
     """An attempt that runs without a worker and records what its handler reports.
 
+    `SimulatedOrbit` calls `run`, and then copies the public attributes to the task's row.
+
     `steps` holds results from earlier attempts. `crash_at` simulates a crash: (step, "after") just after the step is
     recorded, or (step, "report") just before.
     """
@@ -73,6 +75,7 @@ class LocalAttempt:
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
+        """Call the handler, and return the outcome that a worker would report."""
         if self._handler.run_in is RunIn.COROUTINE and is_in_event_loop():
             with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
                 return thread.submit(copy_context().run, self.run).result()

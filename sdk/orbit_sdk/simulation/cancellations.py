@@ -22,7 +22,7 @@ _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState
 
 
 def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    """Cancel the unfinished tasks among `matching`, which is ordered oldest first."""
+    """Answer a bulk cancel. `document` is its request, and `matching` has the tasks that match it, oldest first."""
     if not set(document.get("states", ())) <= set(_CANCELABLE):
         raise Refused("INVALID_ARGUMENT", f"must contain only {', '.join(_CANCELABLE)}", field="states")
     if "queue_id" in document:
@@ -31,14 +31,7 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     if "created_to" in document:
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
     selected = [task for task in matching if task.state in _CANCELABLE]
-    # Canceling a matching task may have caused an `on_failure` or `on_settled` task. Those and their children are
-    # spared, so that repeating the cancel does not stop them.
-    caused = {
-        receipt["task_id"]
-        for (_, key), (_, receipt) in store.records.items()
-        if _is_caused_by_cancel(store, key, document)
-    }
-    wanted = [task for task in selected if (task.parent_task_id or task.task_id) not in caused]
+    wanted = _without_follow_ups(store, selected, document)
     is_dry_run = document.get("dry_run")
     changed = [] if is_dry_run else wanted
     if not is_dry_run and "parent_task_id" not in document:
@@ -60,6 +53,20 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     }
 
 
+def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping[str, Any]) -> list[TaskRow]:
+    """Leave out the follow-up tasks that an earlier cancel with these filters has caused, and their children.
+
+    Canceling a task enqueues its `on_failure` task, which may match the same filters. Repeating the cancel must not
+    stop that task.
+    """
+    follow_up_ids = {
+        receipt["task_id"]
+        for (_operation, key), (_digest, receipt) in store.records.items()
+        if _is_caused_by_cancel(store, key, filters)
+    }
+    return [task for task in tasks if (task.parent_task_id or task.task_id) not in follow_up_ids]
+
+
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Apply the cancels that a relay delivers from an outbox, and return the outcome of each.
 
@@ -77,6 +84,7 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
             continue
         is_tree = request.get("scope") in ("TREE", "TAGGED")
         is_cancelable = task.state in (*_CANCELABLE, TaskState.CANCELED) or task.cancel_requested
+        # The cancel of a tree goes on to the descendants even if the root itself can no longer be canceled.
         is_allowed = is_cancelable or (is_tree and task.state in ENDS) or request.get("scope") == "TAGGED"
         if is_cancelable:
             store.stop(task)

@@ -45,6 +45,9 @@ class QueueKeys:
     Ties are broken by stride scheduling. Each key has a number, its *pass*, and the lowest goes first. The *virtual
     time* is the highest pass with which a task has started. After a start, the key's next pass is the virtual time plus
     its *stride*, which is 1 / weight. So a key with a higher weight gets its next turn sooner.
+
+    For each start, `dispatch.py` calls `sync_ready_keys`, leaves out the keys that have a `waiting_reason`, and calls
+    `choose` and then `count_start`. The parameter `defaults` always has the queue's limits for each key.
     """
 
     def __init__(self) -> None:
@@ -110,9 +113,13 @@ class QueueKeys:
                 self._passes[key] = next_pass
 
     def choose(self, competing: Collection[Key], running: Mapping[Key, int]) -> Key:
-        """The key with the fewest running tasks for its weight, and among those the one with the lowest pass."""
-        candidates = (key for key in self._passes if key in competing)
-        return min(candidates, key=lambda key: (running[key] * self._stride(key), self._passes[key], key is not None))
+        """Return the key with the fewest running tasks for its weight, and among those the one with the lowest pass."""
+
+        def rank(key: Key) -> tuple[Fraction, Fraction, bool]:
+            running_per_weight = running[key] * self._stride(key)
+            return running_per_weight, self._passes[key], key is not None  # The tasks without a key win a tie.
+
+        return min((key for key in self._passes if key in competing), key=rank)
 
     def count_start(self, key: Key, defaults: KeySettings, *, has_more: bool, now: datetime) -> None:
         """Consume the key's pass and one rate-limit token. It gets a new pass if it `has_more` ready tasks."""

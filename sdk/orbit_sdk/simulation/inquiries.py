@@ -27,7 +27,8 @@ from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 RETRIES_MAX = 3  # how often NOT_DONE may lead to a retry of one task or step
 ASKING_TIME = timedelta(days=1)  # for how long an undecided task is asked about, beyond its `after_ms`
 
-Doubt = tuple[str, int]  # an UNKNOWN task's id and revision
+# An UNKNOWN task's id and revision. If a task runs again and becomes UNKNOWN again, that is a new doubt.
+Doubt = tuple[str, int]
 
 
 class LocalInquiries:
@@ -54,7 +55,8 @@ class LocalInquiries:
     def _ask(self, task: TaskRow, handler: Handler) -> None:
         """Call the reconcile function of the task or of its open step, if there is one, and act on the answer.
 
-        `after_ms` is how long the work may take to show. Until it has passed, NOT_DONE does not lead to a retry.
+        A reconcile function declares `after_ms`: how long the work may take to show, for example in a payment
+        provider's records. An earlier NOT_DONE proves nothing, and does not lead to a retry.
         """
         if task.open_step is not None and task.step_reconcile is not None:
             declared = decode(task.step_reconcile, numbers=self._numbers)
@@ -81,7 +83,7 @@ class LocalInquiries:
             elif waited >= timedelta(milliseconds=after_ms):
                 self._retry(task)
             if task.state is TaskState.UNKNOWN:
-                # A task that is no longer asked about is listed as one that needs an operator.
+                # The list of UNKNOWN tasks reads this. A task that is no longer asked about needs an operator.
                 task.is_asked_about = (task.task_id, task.revision) not in self._given_up
 
     def _apply_answer(self, task: TaskRow, answer: Answer) -> None:

@@ -36,18 +36,16 @@ def new_task(
     """
     began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
-    # If the replaced task was already due, the new one may be dated back as far, and so keeps its place in the queue.
+    # A task normally becomes available no earlier than now. But if it replaces a task that was already due, it may be
+    # dated back to that task's time, and so keeps the group's place in the queue.
     not_before = now if replaced is None else min(now, replaced.available_at)
     available_at = max(not_before, _due_at(submission, began_at, debounce_started_at))
-    expires_in_ms = submission["expires_in_ms"]
-    called_at = now - in_outbox
-    deadline_at = None if expires_in_ms is None else called_at + timedelta(milliseconds=expires_in_ms)
-    if deadline_at is not None and deadline_at <= _due_at(submission, called_at, debounce_started_at):
-        raise invalid("expires_in_ms", "must end after the task is available")
+    deadline_at = _checked_deadline(submission, now - in_outbox, debounce_started_at)
     # A task with a delay begins as SCHEDULED even if the delay has passed in the outbox, so that a standing cancel of
     # scheduled tasks covers it. `Store.run_maintenance` then makes it READY.
     is_scheduled = available_at > now or submission["delay_ms"]
     parent_priority = None if parent is None else parent.priority
+    # The task gets the first of these priorities that is set.
     priorities = submission["priority"], parent_priority, queue.default_priority, default_priority
     return TaskRow(
         task_id=f"{next(_TASK_NUMBERS):08x}{secrets.token_hex(12)}",  # IDs increase, as on a server.
@@ -69,6 +67,19 @@ def new_task(
         sequence_key=document.get("sequence_key"),
         sequence_on_failure=submission["sequence_on_failure"],
     )
+
+
+def _checked_deadline(
+    submission: dict[str, Any], called_at: datetime, debounce_started_at: datetime
+) -> datetime | None:
+    """Return the task's deadline, if it has one. Raises Refused if the task would not be due before then."""
+    expires_in_ms = submission["expires_in_ms"]
+    if expires_in_ms is None:
+        return None
+    deadline_at = called_at + timedelta(milliseconds=expires_in_ms)
+    if deadline_at <= _due_at(submission, called_at, debounce_started_at):
+        raise invalid("expires_in_ms", "must end after the task is available")
+    return deadline_at
 
 
 def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:

@@ -3,7 +3,9 @@
 It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
 can only be set and deleted by name, and operations are not supported. Call `run_pending` to run tasks.
 
-A *document* is the decoded body of a request. `Refused` is the exception that becomes an error response.
+`SimulatedOrbit` is the client, with additional methods that inject faults, skip time and run tasks. It sends its
+requests to `_MemoryTransport`, which plays the server's views. The transport decodes the body, called the *document*,
+and calls the store. If that raises `Refused`, the transport answers with an error response.
 """
 
 import re
@@ -157,7 +159,7 @@ class SimulatedOrbit(PollingClient):
                 ran += 1
             elif not self._inquiries.ask(known, asked):
                 break  # No task can start, and no reconcile function has decided an UNKNOWN one.
-            elif isinstance(handlers, App):
+            elif isinstance(handlers, App):  # A reconcile function has decided a task, which may have `on_settled`.
                 self._enqueue_on_settled(handlers)
         return ran
 
@@ -168,6 +170,7 @@ class SimulatedOrbit(PollingClient):
             pass
 
     def _new_publisher(self) -> ChildPublisher:
+        """Return the object through which an attempt submits children. Django's immediate backend overrides this."""
         return ChildPublisher(self.credentials, client=self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
@@ -199,6 +202,7 @@ class SimulatedOrbit(PollingClient):
                 self._finish(task, report)
 
     def _finish(self, task: TaskRow, report: Report) -> None:
+        """Record an attempt's outcome. Django's immediate backend overrides this."""
         self.store.finish(task, report)
 
 
@@ -235,8 +239,8 @@ class _MemoryTransport:
 
     def _serve(self, request: Request) -> tuple[int, Json]:
         """Answer a request with a status and the members of the response's body."""
-        route = f"{request.method} {_ID.sub('{id}', request.path)}"
-        requested_id = "".join(_ID.findall(request.path))
+        route = f"{request.method} {_ID.sub('{id}', request.path)}"  # such as "GET /v1/tasks/{id}"
+        requested_id = "".join(_ID.findall(request.path))  # empty if the path has no ID
         row_id = self._resolve(requested_id) if request.path.startswith("/v1/tasks/") else requested_id
         try:
             if route == "POST /v1/queues":
@@ -255,7 +259,7 @@ class _MemoryTransport:
                 raise InvalidRequest("", f"InMemoryOrbit does not support {request.method} {request.path}")
         except Refused as refusal:
             return refusal.status, {"error": refusal.error}
-        if row_id != requested_id:
+        if row_id != requested_id:  # The path had a reference. A server then says which task that stands for.
             data = {**data, "resolved": {"reference": requested_id, "task_id": row_id}}
         is_new = "receipt" in data and not data["receipt"]["deduplicated"]
         return 201 if is_new else 200, {"data": data}
@@ -337,12 +341,7 @@ class _MemoryTransport:
             case "POST /v1/outbox:release":  # It also deletes no tasks, so it releases no outbox entries.
                 return {"days": None, "keys": []}
             case "GET /v1/events":
-                # `after=-N` asks for the last N events. As text it sorts before every cursor, so all are returned.
-                after = query.get("after", "")
-                if after == "now":
-                    after = store.events[-1]["cursor"] if store.events else ""
-                events = [event for event in store.events if event["cursor"] > after][: int(query.get("limit", 50))]
-                return {"items": events, "next_cursor": events[-1]["cursor"] if events else after or "0"}
+                return _page_of_events(store.events, query)
         return None
 
     def _serve_queues(self, route: str, queue_id: str, request: Request) -> Json | None:
@@ -404,27 +403,35 @@ class _MemoryTransport:
         self, key: str, document: Json, enqueued_at: datetime | None = None, *, from_acceptance: bool = False
     ) -> Json:
         """Returns the receipt. Raises Refused, with UNAVAILABLE for a simulated unknown commit outcome."""
-        if self._faults.unknown_commits and ("task.submit", key) not in self._store.records:
-            if self._faults.unknown_commits.pop(0):
+        if self._faults.unknown_commits and self._is_new_key(key):
+            takes_effect = self._faults.unknown_commits.pop(0)
+            if takes_effect:
                 self._store.accept("task.submit", key, document, enqueued_at, from_acceptance=from_acceptance)
             raise Refused("UNAVAILABLE", "the outcome of the request is unknown")
         return self._store.accept("task.submit", key, document, enqueued_at, from_acceptance=from_acceptance)
+
+    def _is_new_key(self, key: str) -> bool:
+        """Whether no submission has been accepted under this idempotency key."""
+        return ("task.submit", key) not in self._store.records
 
     def _accepted(self, key: str, receipt: Json) -> Json:
         return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
 
     def _submit_batch(self, items: list[Json], headers: Mapping[str, str]) -> Json:
-        """Submit the items in order. After a commit with an unknown outcome, the rest are not attempted."""
+        """Submit the items in order. After a commit with an unknown outcome, the rest are not attempted.
+
+        If a limit refuses an item of a sequence, the sequence's later items are refused too, or they would overtake it.
+        """
         times = enqueue_times(headers)
         from_acceptance = headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")  # indexes of items
         results: list[Json] = []
         stopped = False
-        refusals: dict[str, Json] = {}  # by sequence key: a limit's refusal, which the later items get too
+        refusals: dict[str, Json] = {}  # by sequence key: the error for that sequence's later items
         for index, item in enumerate(items):
             key = item["idempotency_key"]
             result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
             sequence_key = item["task"].get("sequence_key")
-            if not stopped and sequence_key in refusals and ("task.submit", key) not in self._store.records:
+            if not stopped and sequence_key in refusals and self._is_new_key(key):
                 result = {"status": "REJECTED", "error": refusals[sequence_key]}
             elif not stopped:
                 try:
@@ -433,8 +440,8 @@ class _MemoryTransport:
                     )
                     result = {"status": "ACCEPTED", "receipt": receipt}
                 except Refused as refusal:
-                    stopped = refusal.status == 503
-                    if refusal.status == 429 and sequence_key is not None:
+                    stopped = refusal.status == 503  # UNAVAILABLE: the outcome of the commit is unknown.
+                    if refusal.status == 429 and sequence_key is not None:  # A limit was reached.
                         refusals[sequence_key] = {**refusal.error, "details": [_BEHIND_REFUSED]}
                     result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}
             results.append({"index": index, "idempotency_key": key, **result})
@@ -524,6 +531,16 @@ def _page(items: list[Json], query: Mapping[str, str]) -> Json:
     start = int(query.get("cursor", 0))
     end = start + int(query.get("limit", 50))
     return {"items": items[start:end], "next_cursor": str(end) if end < len(items) else None}
+
+
+def _page_of_events(events: list[Json], query: Mapping[str, str]) -> Json:
+    """Return a page of the event feed. Cursors are numbers with leading zeros, and are compared as text."""
+    # `after=-N` asks for the last N events. As text it sorts before every cursor, so all are returned.
+    after = query.get("after", "")
+    if after == "now":
+        after = events[-1]["cursor"] if events else ""
+    page = [event for event in events if event["cursor"] > after][: int(query.get("limit", 50))]
+    return {"items": page, "next_cursor": page[-1]["cursor"] if page else after or "0"}
 
 
 def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:

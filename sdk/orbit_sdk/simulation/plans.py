@@ -39,6 +39,7 @@ class ScheduleClock:
         self._fired: dict[str, int] = {}  # the number of jumps already fired, by schedule name
 
     def jump(self, start: datetime, length: timedelta) -> None:
+        """Record a stretch of time that `advance` skips, for the next `fire`."""
         earlier = self._jumps[-1].earlier + self._jumps[-1].length if self._jumps else timedelta()
         self._jumps.append(_Jump(start, length, earlier))
 
@@ -77,6 +78,7 @@ class StoredPlans:
         self._plans: dict[str, _StoredPlan] = {}
 
     def set(self, name: str, times: dict[str, Any], task: dict[str, Any]) -> None:
+        """Create or replace a schedule. If its times are unchanged, a running interval does not start again."""
         when = times.get("cron") or timedelta(milliseconds=times["interval_ms"])
         plan = _StoredPlan(when, times.get("timezone", "UTC"), task)
         before = self._plans.get(name)
@@ -88,6 +90,7 @@ class StoredPlans:
         return self._plans.pop(name, None) is not None
 
     def fire(self, start: datetime, length: timedelta) -> None:
+        """Submit one task for each time of each schedule within this jump."""
         for plan in self._plans.values():
             for _ in range(_firings(plan.when, plan.timezone, _Jump(start, length, plan.age))):
                 with suppress(Refused):  # A server also drops a run that it refuses, for example for a full queue.

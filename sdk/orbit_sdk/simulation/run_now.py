@@ -35,20 +35,25 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
     now = store.now()
     # Tasks that changed after `as_of` are left alone, so that repeating the request does not skip a later backoff.
     as_of = min(now, datetime.fromisoformat(document["as_of"])) if "as_of" in document else now
-    selected = [
-        task
-        for task in scheduled
-        if task.updated_at <= as_of < task.available_at
-        and not task.is_placeholder
-        and not task.is_behind_head
-        and (_is_retrying(task) if task.attempts else document.get("delayed"))
-        and document.get("error_code") in (None, (task.error or {}).get("code"))
-    ]
+    selected = [task for task in scheduled if _is_selected(task, document, as_of)]
     changed = [] if document.get("dry_run") else selected
     for task in changed:
         task.available_at = min(task.available_at, now)
     shown_as_of = as_of.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
     return {"matched": len(selected), "made_due": len(changed), "as_of": shown_as_of, "next_cursor": None}
+
+
+def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) -> bool:
+    """Whether the bulk request `document` applies to a scheduled task."""
+    was_waiting = task.updated_at <= as_of < task.available_at
+    if not was_waiting or task.is_placeholder or task.is_behind_head:
+        return False
+    if task.attempts and not _is_retrying(task):
+        return False
+    if not task.attempts and not document.get("delayed"):
+        return False
+    error_code = (task.error or {}).get("code")
+    return document.get("error_code") in (None, error_code)
 
 
 def _is_retrying(task: TaskRow) -> bool:

@@ -1,8 +1,10 @@
 """Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states.
 
 The in-memory Orbit stands in for a server in tests. `orbit.py` turns each API request into calls of `Store`, which
-follows the server's rules. A *document* is a request as the client sent it, and a *submission* is its checked form.
-A *holder* is the unfinished task with a unique key. An *open step* has begun, but its end is not recorded.
+follows the server's rules. A task enters through `accept`, runs between `start` and `finish`, and changes its state
+with `move`. There is no background thread: `run_maintenance` applies the time-based changes when a request needs them.
+
+A *document* is a request as the client sent it, and a *submission* is its checked form.
 """
 
 import secrets
@@ -53,14 +55,15 @@ def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str
 
 
 def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
-    """Return how long a failed task waits for its retry, or None if it gets none. `waits` are not failures."""
+    """Return how long a failed task waits for its retry, or None if it gets none."""
     retry = task.retry
     may_repeat = retry["mode"] == "SAFE" or (retry["mode"] == "ON_REQUEST" and report.retry_requested)
     if not may_repeat or not report.retryable or task.attempts >= task.max_attempts:
         return None
     if report.retry_after_ms is not None:
         return timedelta(milliseconds=report.retry_after_ms)
-    backoff_ms = retry["initial_backoff_ms"] * retry["multiplier"] ** (task.attempts - task.waits - 1)
+    failures = task.attempts - task.waits  # An attempt that ended in a wait has not failed.
+    backoff_ms = retry["initial_backoff_ms"] * retry["multiplier"] ** (failures - 1)
     return timedelta(milliseconds=min(backoff_ms, retry["max_backoff_ms"]))
 
 
@@ -82,7 +85,7 @@ class Store:
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
         self.watched_handlers: set[str] = set()  # Workers ask for the failures of these (`failures.py`).
         self.clock_offset = timedelta(0)
-        self._advances: list[tuple[datetime, timedelta]] = []  # with the real time of each
+        self._advances: list[tuple[datetime, timedelta]] = []  # the real time and the length of each `advance`
 
     def now(self) -> datetime:
         return datetime.now(UTC) + self.clock_offset
@@ -156,8 +159,8 @@ class Store:
         `enqueued_at` is when the call entered an outbox. Its delay and its deadline count from then, unless
         `from_acceptance` is set.
 
-        The other options are for replays. `parent_id` is the parent of the original. If the original halts its
-        sequence, the replay takes over its `place` there, and needs no room in its queue.
+        The other options are for replays. `parent_id` is the parent of the original. `place` is 0 unless the original
+        halts its sequence. The replay then takes over that place, and neither a full queue nor a unique key stops it.
         """
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
@@ -171,9 +174,9 @@ class Store:
         self._call_digests[operation, key] = call_digest
         self.require_not_deleted(queue.queue_id)
 
-        holder = None if place else self._holder(document)
+        holder = None if place else self._holder(document)  # the unfinished task with the same unique key
         is_full = self._is_full(queue, parent_id=document.get("parent_task_id", parent_id))
-        replaced = self._replaced_by(submission)
+        replaced = self._replaced_by(submission)  # the waiting task of the same debounce group
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
         task = new_task(
             queue,
@@ -208,12 +211,9 @@ class Store:
         return receipt
 
     def _is_full(self, queue: QueueRow, *, parent_id: str | None) -> bool:
-        """Whether the queue has reached its `max_unfinished`.
-
-        Tasks that wait in the sequences of the new task's parent and its ancestors do not count. Otherwise they could
-        fill the queue, and the ancestor for which they wait could never submit its children and finish.
-        """
+        """Whether the queue has reached its `max_unfinished`, for a new task with this parent."""
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
+        # Tasks that wait in a sequence behind an ancestor do not count, because the ancestor needs room for children.
         unfinished -= waiting_for_ancestors(self.tasks, parent_id, queue.queue_id)
         return queue.max_unfinished is not None and unfinished >= queue.max_unfinished
 
@@ -242,8 +242,8 @@ class Store:
     def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
         """Return the unfinished task that has the document's unique key, unless it is being canceled.
 
-        With `may_borrow`, tasks that wait in a sequence are ignored. This is for the replay of a task that halts its
-        sequence: the holder may be waiting for that replay, so refusing it as a duplicate would be a deadlock.
+        With `may_borrow`, tasks that wait in a sequence are ignored. Suppose that a failed task halts its sequence, and
+        a later task there has the same key. If the replay were refused as a duplicate, the later task would never run.
         """
         scope = unique_scope_of(document)
         if scope is None:
@@ -256,9 +256,8 @@ class Store:
     def _follows_stopping_task(self, task: TaskRow) -> bool:
         """Whether a canceled task with the same unique key is still running."""
         scope = unique_scope_of(task.document)
-        stopping = (
-            other for other in self.tasks.values() if other.state is TaskState.RUNNING and other.cancel_requested
-        )
+        running = (other for other in self.tasks.values() if other.state is TaskState.RUNNING)
+        stopping = (other for other in running if other.cancel_requested)
         return scope is not None and any(unique_scope_of(other.document) == scope for other in stopping)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
@@ -267,9 +266,8 @@ class Store:
             return None
         self.run_maintenance()
         waiting = (task for task in self.tasks.values() if task.state in _NOT_STARTED and not task.attempts)
-        return next(
-            (task for task in waiting if debounce_group_of(task.document) == debounce_group_of(submission)), None
-        )
+        in_group = (task for task in waiting if debounce_group_of(task.document) == debounce_group_of(submission))
+        return next(in_group, None)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
         """Return the parent that a document names. Only its running attempt may submit children."""
@@ -322,14 +320,13 @@ class Store:
         if task.history and task.history[-1]["state"] == "RUNNING":
             if state == "LOST":
                 task.losses += 1
-            task.history[-1] |= without_none(
-                {"state": state, "finished_at": format_instant(self.now()), "error": error}
-            )
+            ending = {"state": state, "finished_at": format_instant(self.now()), "error": error}
+            task.history[-1] |= without_none(ending)
 
     def finish(self, task: TaskRow, report: Report) -> None:
         """End an attempt, by the table of docs/reference/task-states.md."""
         self.end_attempt(task, report.outcome, error_of(report))
-        stopped = task.stopped_state(self.now())
+        stopped = task.stopped_state(self.now())  # CANCELED or EXPIRED if the task must not run again, or else None
         if report.hold is not None:
             length = timedelta(milliseconds=min(report.snooze_ms or 0, limits.HOLD_MS_MAX))
             self.queues[task.queue_id].hold(report.hold, task.fairness_key, self.now() + length)
@@ -342,7 +339,7 @@ class Store:
             self.move(task, TaskState.SUCCEEDED)
         elif report.outcome == "UNKNOWN":
             self.move(task, TaskState.UNKNOWN)
-        elif task.open_step is not None:
+        elif task.open_step is not None:  # A step has begun and its end is not recorded, so it may have taken effect.
             task.error = _step_unknown(task.open_step, cause=task.error)
             self.move(task, TaskState.UNKNOWN)
         elif report.outcome in ("WAITING", "CANCELED"):
@@ -489,7 +486,7 @@ class Store:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
         self.check_revision(task, document["revision"])
         decision = document["decision"]
-        if decision == "CONTINUE":
+        if decision == "CONTINUE":  # The open step took effect. Record its result, and run the task again.
             step = document["step"]
             if step["name"] != task.open_step:
                 raise Refused("FAILED_PRECONDITION", "the task has no open step with that name")
@@ -506,8 +503,8 @@ class Store:
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
         """Queue an UNKNOWN task again, unless it was canceled or is past its deadline.
 
-        An operator overrides a passed deadline, and also a cancel request unless a step was open. The task gets
-        one more attempt if a step was open, or if it has none left.
+        A worker's decision never overrides a cancel or a deadline. An operator's does, except for a cancel while a step
+        was open. The task gets one more attempt if a step was open, or if it has none left.
         """
         now = self.now()
         had_open_step = task.open_step is not None
@@ -541,13 +538,13 @@ class Store:
     def replay(self, key: str, task_id: str, document: dict[str, Any]) -> dict[str, Any]:
         """Submit an unsuccessful task again, with the changes in `document`, and return the new task's receipt."""
         source = self.task(task_id)
-        record = self.records.get(("task.replay", key))
+        record = self.records.get(("task.replay", key))  # It exists if this request is a repeat.
         if record is None:
             _check_replayable(source)
         else:
             _digest, earlier_receipt = record
             if source.erased_at is not None and earlier_receipt["task_id"] == source.replayed_as:
-                return {**earlier_receipt, "deduplicated": True}  # Its request cannot be rebuilt.
+                return {**earlier_receipt, "deduplicated": True}  # Without the payload, `accept` cannot compare it.
         with_steps = document.pop("steps", True)
         resubmission = resubmission_of(source)
         place = source.place if halts(source) else 0  # 0 unless the original's failure blocks its sequence

@@ -1,6 +1,6 @@
 """Validates the submissions of the in-memory Orbit, and fills in their defaults.
 
-In calls of `check_name`, "-" is a valid name that stands in for an optional member that is missing.
+It also computes the digests by which `Store` compares two submissions that have the same idempotency key.
 """
 
 from collections.abc import Mapping
@@ -56,7 +56,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     `document` was decoded with literal numbers, which means that each number is a `Literal` with its original text.
     """
     for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key", "unique_key"):
-        check_name(document.get(name, "-"), name)
+        check_name(document.get(name, "-"), name)  # "-" is a valid name that stands in for a missing one.
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
         raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")
     numbers = integers(document, {**_RANGES, "priority": PRIORITY_RANGES[policy]})
@@ -72,6 +72,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
 
 
 def check_name(text: object, field: str) -> None:
+    """Raise Refused for an invalid name. Callers pass the valid name "-" for an optional member that is missing."""
     try:
         checked_name(text, field)
     except ConfigError as error:

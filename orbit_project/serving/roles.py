@@ -5,7 +5,7 @@ something else: it serves the storage nodes of `lifecycle_app`.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -106,6 +106,8 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     hub = None  # the part that serves the workers' connections
     if "workers" in roles:
         hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
+
+    # Every server has this part. It records the server's heartbeat, and serves storage nodes if the roles say so.
     lifecycle = LifecyclePart(
         owner=Owner(configuration.node_id),
         roles=roles,
@@ -115,20 +117,12 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         load=load,
         count_workers=lambda: 0 if hub is None else hub.connection_count,
     )
-    metrics_loops = [counting(load)]  # stores the throughput counters
-    if settings.METRICS_ARE_SHARED:
-        metrics_loops.append(metrics.storing(load))  # stores this process's resource usage
-    # Parts stop in reverse order, so the last stored counts include the work of all other parts.
-    parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
+    # Parts stop in reverse order. The metrics part is first, so that its last counts include the work of all others.
+    parts: list[Part] = [_metrics_part(load), lifecycle]
     if should_listen(configuration):  # The listener exchanges PostgreSQL notifications with the other servers.
         parts.append(Listener(lifecycle.owner.incarnation, relay.pace))
-    dialect = backend_of(connections[DATABASE]).dialect
-    if not dialect.has_single_writer:
-        # These two loops maintain this server's count parts, and write its deferred changes to fairness keys.
-        loop = folding(lifecycle.owner.incarnation, load)
-        parts.append(LoopsPart(loop.name, [loop, ranking(load)], stop_seconds=FOLDING_STOP_SECONDS))
-    if dialect.needs_bookmarks:
-        parts.append(LoopsPart("bookmarks", [bookmarking(load)]))
+    parts += _parts_for_database(lifecycle.owner.incarnation, load)
+
     api_pool = new_api_pool(configuration, load)
     if "api" in roles:
         subscribers = Subscribers(api_pool, relay, throttle)
@@ -138,24 +132,16 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         consumers[NODES_PATH] = storage_node_socket
     if hub is not None:
         consumers[WORKERS_PATH] = WorkerConsumer.as_asgi(hub=hub)
-        relay.subscribe(index_bookmarks.note_hint)
+        relay.subscribe(index_bookmarks.note_hint)  # It tells the bookmarks of each task that becomes ready.
         parts.append(hub)
     if "maintenance" in roles:
         parts.append(LoopsPart("maintenance", [*loops(load), *outbox_relay.loops(load)]))
-
-    # This ASGI application routes by path. For an unknown path, it takes the connect message and refuses the handshake.
-    async def websocket_application(scope: dict[str, Any], receive: Any, send: Any) -> None:
-        if scope["path"] in consumers:
-            await consumers[scope["path"]](scope, receive, send)
-        else:
-            await receive()
-            await send({"type": "websocket.close", "code": CLOSE_NOT_FOUND})
 
     return Node(
         configuration,
         roles=roles,
         parts=parts,
-        websocket_application=websocket_application,
+        websocket_application=_route_by_path(consumers),
         websocket_paths={path.encode(): MESSAGE_BYTES_MAX[path] for path in consumers},
         changed=changed,
         application_of=application_of,
@@ -163,6 +149,41 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         throttle=throttle,
         api_pool=api_pool,
     )
+
+
+def _metrics_part(load: Load) -> LoopsPart:
+    """Returns the part that stores the throughput counters and, with several processes, this one's resource usage."""
+    metrics_loops = [counting(load)]
+    if settings.METRICS_ARE_SHARED:
+        metrics_loops.append(metrics.storing(load))
+    return LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS)
+
+
+def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
+    """Returns the periodic work that this kind of database needs from every server, whatever its roles."""
+    parts: list[Part] = []
+    dialect = backend_of(connections[DATABASE]).dialect
+    if not dialect.has_single_writer:
+        count_parts_loop = folding(incarnation, load)  # maintains this server's count parts
+        key_ranks_loop = ranking(load)  # writes its deferred changes to fairness keys
+        both_loops = [count_parts_loop, key_ranks_loop]
+        parts.append(LoopsPart(count_parts_loop.name, both_loops, stop_seconds=FOLDING_STOP_SECONDS))
+    if dialect.needs_bookmarks:
+        parts.append(LoopsPart("bookmarks", [bookmarking(load)]))
+    return parts
+
+
+def _route_by_path(consumers: Mapping[str, AsgiApplication]) -> AsgiApplication:
+    """Returns an ASGI application that passes each WebSocket to the consumer for its path, or refuses it."""
+
+    async def websocket_application(scope: dict[str, Any], receive: Any, send: Any) -> None:
+        if scope["path"] in consumers:
+            await consumers[scope["path"]](scope, receive, send)
+        else:
+            await receive()  # the connect message
+            await send({"type": "websocket.close", "code": CLOSE_NOT_FOUND})
+
+    return websocket_application
 
 
 @cache

@@ -68,7 +68,10 @@ def access(
 
 
 def refused(refusal: Refusal) -> None:
-    """Records a rejection that gets no access log line: that of an incomplete or malformed request, or a handshake."""
+    """Counts and logs the rejection of a handshake or of an incomplete or malformed request.
+
+    These get no line in the access log.
+    """
     count_refusal(refusal)
     _log.info(
         "request rejected before it reached the application",
@@ -160,4 +163,5 @@ def change_detection_status(error: BaseException | None) -> None:
 
 
 def role_failed(role: str, error: BaseException) -> None:
+    """Logs an error in a part of the node, or in the server's periodic tick. `role` is the name of either."""
     _log.error("a node component failed", role=role, exc_info=error)

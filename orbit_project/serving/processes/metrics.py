@@ -1,7 +1,9 @@
-"""The `process_…` metrics of a multi-process node: total CPU seconds, memory and open files.
+"""Provides the `process_…` metrics (CPU seconds, memory and open files) for a node with several processes.
 
-prometheus_client provides them only in single-process mode. Here each process stores its own values with its other
-metrics, under the usual names.
+In such a node, prometheus_client writes the value of every counter and gauge to a file in a shared directory, and
+`/metrics` combines those files. But the library's own `process_…` metrics are not counters or gauges. A collector
+computes them on demand, so they never reach the directory. This module copies them into counters and gauges of the
+same names.
 """
 
 from typing import Final
@@ -15,7 +17,10 @@ STORE_SECONDS = 2.0
 
 
 def storing(load: Load = UNLOADED) -> Loop:
-    """The loop that stores this process's resource usage where `/metrics` can read it."""
+    """Returns a periodic loop, not yet started, that copies this process's resource usage to the shared metrics.
+
+    `load` tells the loop whether the server is overloaded, as it does for every periodic loop.
+    """
     read = ProcessCollector(registry=None).collect
     metrics = {family.name: _shared(family) for family in read()}
     cpu_seconds = 0.0  # as last stored
@@ -24,8 +29,8 @@ def storing(load: Load = UNLOADED) -> Loop:
         nonlocal cpu_seconds
         for family in read():
             metric, value = metrics[family.name], family.samples[0].value
-            # The only counter is the CPU time. Just its growth is added, so that the total continues from that of the
-            # process which this one replaces.
+            # The only counter is the CPU time. A restarted process takes over its predecessor's file, so the counter
+            # may not begin at zero. Adding only the growth since the last run keeps the earlier total.
             if isinstance(metric, Counter):
                 metric.inc(value - cpu_seconds)
                 cpu_seconds = value
@@ -39,7 +44,8 @@ def storing(load: Load = UNLOADED) -> Loop:
 def _shared(family: Metric) -> Counter | Gauge:
     """Creates the metric that all processes share for `family`.
 
-    It stays outside the registry, which already has one of this name for this process only.
+    It is not registered, because the library's collector already has this name in the default registry. A metric writes
+    to the shared directory whether it is registered or not.
     """
     if family.type == "counter":
         return Counter(family.name, family.documentation, registry=None)

@@ -97,6 +97,7 @@ class Supervisor:
         del self._children[sender]
         for connection in sender.close():  # the connections that the process never took
             self._dispatch(connection)
+        # This removes the process's live gauges. The library expects a pid, but `process.py` names the files by number.
         mark_process_dead(number, metrics)
         return status, sender.is_ready
 
@@ -164,21 +165,24 @@ class Supervisor:
 
     def _accept(self) -> None:
         """Accepts connections. While no process can take them, they stay in the listen backlog until one reports."""
+        may_continue = self._accept_batch()
+        if not may_continue:
+            self._is_accepting = False
+            asyncio.get_running_loop().remove_reader(self._listener)
+
+    def _accept_batch(self) -> bool:
+        """Accepts up to `ACCEPTS_AT_ONCE` connections. Returns False if accepting fails or no process can take one."""
         for _ in range(ACCEPTS_AT_ONCE):
             try:
                 if self._waiting or not any(sender.is_ready for sender in self._children):
-                    break
+                    return False
                 self._dispatch(self._listener.accept()[0])
-            except (BlockingIOError, ConnectionAbortedError):
-                return
+            except (BlockingIOError, ConnectionAbortedError):  # The backlog is empty, or the client has left.
+                return True
             except OSError as error:
                 telemetry.accept_failed(error)
-                break
-        else:
-            return
-        # After either `break`, accepting pauses until a process reports.
-        self._is_accepting = False
-        asyncio.get_running_loop().remove_reader(self._listener)
+                return False
+        return True
 
     def _dispatch(self, connection: socket.socket) -> None:
         """Hands the connection to the least loaded process that takes it, or keeps it until one does."""

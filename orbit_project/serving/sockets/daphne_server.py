@@ -3,8 +3,10 @@
 Unlike in Daphne, HTTP goes to `front/router.py` instead of through ASGI, timeouts use the monotonic clock, connections
 are limited, shutdown does not wait for uploads, and clients cannot set Daphne's own headers.
 
-A *channel* is one HTTP connection, and an *exchange* is a complete request that has yet to be answered. An
-*application* is the ASGI application that serves one WebSocket, not a tenant.
+`node.py` creates the server, and calls `listen`, or `take_from` under a supervisor. Each new connection becomes a
+*channel* (`http_channel.py`), which passes its complete requests to the router. For a WebSocket handshake, the router
+calls `upgrade`, which replaces the channel with a WebSocket (`websockets.py`). Daphne then asks for the connection's
+*application*, which here means an ASGI application and not a tenant.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ class OrbitPort(tcp.Port):
     transport = PromptConnection
 
     def doRead(self) -> None:
+        """Accepts a few connections. Twisted calls this when the listening socket has some."""
         self.numberAccepts = server_limits.ACCEPTS_PER_TURN
         super().doRead()
         self._accept_only_with_spare()
@@ -57,8 +60,9 @@ class OrbitPort(tcp.Port):
     def _accept_only_with_spare(self) -> None:
         """Accepts connections only while Twisted has its spare file descriptor, and otherwise tries to replace it.
 
-        Without free descriptors, Twisted releases the spare one to turn clients away, and a thread may take it.
-        Twisted would never replace it, and would call `accept` in a busy loop during this and every later shortage.
+        Twisted keeps one descriptor in reserve. When the process has no others left, Twisted closes the spare, so that
+        it can accept the waiting clients and turn them away. But another thread may take the freed descriptor. Twisted
+        would then never get a spare again, and would call `accept` in a busy loop during every shortage.
         """
         if tcp._reservedFD.available():
             self.startReading()
@@ -109,13 +113,14 @@ class OrbitServer(Server):
         require_hooks()
         # Daphne requires an endpoint, but never opens this one: `listen` or `take_from` supplies the connections.
         super().__init__(websocket_application, endpoints=["unused"], signal_handlers=False, server_name="")
+        # The connections and their requests use most of these public attributes.
         self.silence_seconds = configuration.silence_timeout_ms / 1000
         self.trusted_proxies = configuration.trusted_proxies
         self.front = front
-        self.is_draining = False
+        self.is_draining = False  # The node sets this when its graceful shutdown begins.
         self.channels: set[OrbitChannel] = set()
         self.websockets: set[OrbitWebSocket] = set()
-        self.exchanges: set[OrbitRequest] = set()
+        self.exchanges: set[OrbitRequest] = set()  # complete requests without an answer; a drain waits for them
         self.uploads_bytes = 0  # of all request bodies in memory
         self.each_tick: list[Callable[[], None]] = []
         self._message_bytes_max = message_bytes_max
@@ -160,6 +165,7 @@ class OrbitServer(Server):
                     PromptConnection._fromConnectedSocket(connection.fileno(), connection.family, factory, reactor)
 
         LOOP.add_reader(receiver.channel, take)
+        # The first report tells the supervisor that this process is ready, and later ones that it does not hang.
         self.each_tick.append(lambda: receiver.report(self.connection_count))
         receiver.report(self.connection_count)
 
@@ -223,14 +229,12 @@ class OrbitServer(Server):
         protocol = self._ws_factory.buildProtocol(channel.getPeer())
         protocol.server, protocol.caller = self, request.head.caller
         protocol._raw_query_string = request.head.query.encode("ascii")
-        # The channel has consumed the request, so its bytes are rebuilt for the WebSocket protocol to parse.
-        lines = [request.method + b" " + request.uri + b" HTTP/1.1"]
-        for name, values in request.requestHeaders.getAllRawHeaders():
-            if name.lower() != DAPHNE_HEADER:
-                lines.append(name + b": " + b",".join(values))
-        handshake = b"\r\n".join(lines) + b"\r\n\r\n"
+        handshake = _handshake_bytes(request)
+
+        # The request ends here, without an HTTP response.
         request.release_upload()  # Subtracts its body from `uploads_bytes`.
         self.exchanges.discard(request)
+
         transport = channel.detach_transport()
         self.websockets.add(protocol)
         transport.protocol = protocol
@@ -244,13 +248,13 @@ class OrbitServer(Server):
         """Daphne's hook at the start of a handshake. Does nothing."""
 
     def protocol_disconnected(self, protocol: OrbitWebSocket) -> None:
-        """Gives the application a short time to exit."""
+        """Gives the application a short time to exit. The WebSocket calls this when it closes or is refused."""
         task = self._applications.get(protocol)
         if task is not None and not task.done():
             LOOP.call_later(APPLICATION_CLOSE_SECONDS, task.cancel)
 
     def create_application(self, protocol: OrbitWebSocket, scope: dict[str, Any]) -> Inbox:
-        """Starts the application for one WebSocket and returns its inbox."""
+        """Starts the application for one WebSocket and returns its inbox. Daphne calls this during the handshake."""
         inbox = Inbox(protocol)
         scope = {
             **scope,
@@ -266,6 +270,7 @@ class OrbitServer(Server):
         return inbox
 
     def _application_ended(self, protocol: OrbitWebSocket, task: asyncio.Task[None]) -> None:
+        """Forgets the application. If it has raised, logs the error and closes its WebSocket."""
         del self._applications[protocol]
         if not task.cancelled() and (error := task.exception()) is not None:
             telemetry.websocket_failed(error)
@@ -273,10 +278,19 @@ class OrbitServer(Server):
                 protocol.handle_exception(error)
 
 
+def _handshake_bytes(request: OrbitRequest) -> bytes:
+    """Rebuilds the bytes of a request that the channel has consumed, for the WebSocket protocol to parse."""
+    lines = [request.method + b" " + request.uri + b" HTTP/1.1"]
+    for name, values in request.requestHeaders.getAllRawHeaders():
+        if name.lower() != DAPHNE_HEADER:
+            lines.append(name + b": " + b",".join(values))
+    return b"\r\n".join(lines) + b"\r\n\r\n"
+
+
 def _log_twisted_failure(event: dict[str, Any]) -> None:
     """Forwards only the failures from Twisted's log."""
     if failure := event.get("log_failure"):
-        if event.get("log_source") is tcp._reservedFD:
+        if event.get("log_source") is tcp._reservedFD:  # It could not replace its spare file descriptor.
             telemetry.accept_failed(failure.value)
         else:
             telemetry.twisted_failed(failure.getTraceback())

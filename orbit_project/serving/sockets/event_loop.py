@@ -30,7 +30,7 @@ class PromptConnection(tcp.Server):
         self.set_caller(client[0])
 
     def set_caller(self, caller: str) -> None:
-        """Assigns this socket to `caller`, an application or an address. Callers take turns to be read."""
+        """Assigns this socket to `caller`, an application or an address. `SOCKETS` reads callers in turn."""
         if self.connected:
             SOCKETS.callers[self.fileno()] = caller
 
@@ -39,20 +39,26 @@ class PromptConnection(tcp.Server):
         super().connectionLost(reason)
 
     def startWriting(self) -> None:
+        """Schedules a `flush`. Twisted calls this after it has buffered a write."""
         if not (self._flush_is_due or self._is_watched):
             self._flush_is_due = True
             LOOP.call_soon(self.flush)
 
     def stopWriting(self) -> None:
+        """Stops watching the socket, if it is watched. Twisted calls this when its buffer is empty."""
         if self._is_watched:
             self._is_watched = False
             super().stopWriting()
 
     def flush(self) -> None:
         """Sends the buffered data now. The reactor handles data that does not fit, and closing."""
-        if self._flush_is_due:
-            self._flush_is_due = False
-            # `doWrite` returns a value if the connection must close. The two buffers have what Twisted could not send.
-            if self.connected and (self.doWrite() is not None or self.dataBuffer or self._tempDataBuffer):
-                self._is_watched = True
-                super().startWriting()
+        if not self._flush_is_due:
+            return
+        self._flush_is_due = False
+        if not self.connected:
+            return
+        must_close = self.doWrite() is not None
+        unsent = self.dataBuffer or self._tempDataBuffer  # Twisted's two write buffers
+        if must_close or unsent:
+            self._is_watched = True
+            super().startWriting()

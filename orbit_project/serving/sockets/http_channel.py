@@ -4,9 +4,17 @@ Daphne buffers the whole body before the application runs, and waits for slow cl
 the size of a body as it streams in, the total time for headers and body, the time that a response may stay unread, and
 the memory used by all bodies together.
 
-A *channel* is one connection, and a request is also called an *exchange* once it is complete. Methods in camelCase
-override Twisted's, and Twisted calls them. A *spooled* body is sent from a temporary file. If the response is
-*streamed*, a thread is still appending to that file.
+A *channel* is one connection. Twisted parses its input, and calls the methods in camelCase in this order:
+
+1. The channel's `dataReceived` starts the deadline for the headers, and `headerReceived` checks each header.
+2. The channel's `allHeadersReceived` extends the deadline, and the request's `gotLength` checks the body's length.
+3. The request's `handleContentChunk` stores each piece of the body.
+4. The channel's `allContentReceived` ends the deadline, and the request's `requestReceived` passes it to the router
+   (`front/router.py`). From then on, the request is also called an *exchange*.
+5. The router calls `respond`. After the response, the channel's `requestDone` starts the deadline for idle connections.
+
+A large response body is *spooled*, which means that it is sent from a temporary file. If the response is *streamed*, a
+thread is still appending to that file.
 """
 
 from __future__ import annotations
@@ -43,7 +51,7 @@ class OrbitRequest(http.Request):
 
     head: Head
     body: bytes
-    arrived_at: float  # when it was complete, by the monotonic clock
+    arrived_at: float  # when it was complete, by the monotonic clock; a long poll's wait counts from then
 
     def __init__(self, channel: OrbitChannel, *args: Any) -> None:
         super().__init__(channel, *args)
@@ -72,6 +80,7 @@ class OrbitRequest(http.Request):
             self.channel.refuse(refusals.body_too_large(self._body_bytes_max))
 
     def handleContentChunk(self, data: bytes) -> None:
+        """Stores a piece of the body, unless that exceeds the request's limit or the budget of all uploads."""
         if self.channel.is_refused:
             return
         if self._body_bytes + len(data) > self._body_bytes_max:
@@ -84,6 +93,7 @@ class OrbitRequest(http.Request):
             self.content.write(data)
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
+        """Passes the complete request to the router, or answers 400 if its target or headers are invalid."""
         if self.channel.is_refused:
             return
         self.method, self.clientproto = command, version
@@ -100,6 +110,7 @@ class OrbitRequest(http.Request):
             self.server.front(self)  # Routes the request. `respond`, `refuse` or `fail` is called now or later.
 
     def drop_body(self) -> None:
+        """Frees the body early. The router calls this for a request whose refusal it delays."""
         self.body, self.content = b"", BytesIO()
         self.release_upload()
 
@@ -146,7 +157,8 @@ class OrbitRequest(http.Request):
         self.channel.write(self._head_of(response))
         self._response_headers = dict(response.headers)
         self._file = response.file
-        self.chunked = self._is_file_growing = response.is_streamed
+        self._is_file_growing = response.is_streamed
+        self.chunked = response.is_streamed  # If this is set, Twisted's `write` uses the chunked encoding.
         if self.method == b"HEAD" or response.status in NO_BODY_STATUSES:
             self._close_file()
         else:
@@ -158,7 +170,7 @@ class OrbitRequest(http.Request):
 
     def _head_of(self, response: Response) -> bytes:
         """Encodes the status line and the headers, with those that the server itself must set."""
-        own = {"Date": _http_date(int(time.time()))}  # these replace what the application may have set
+        own = {"Date": _http_date(int(time.time()))}  # These replace the response's headers of the same names.
         if response.is_streamed:
             own["Transfer-Encoding"] = "chunked"
         elif response.status not in NO_BODY_STATUSES:
@@ -180,11 +192,12 @@ class OrbitRequest(http.Request):
             self.write(chunk)
 
     def end_stream(self) -> None:
-        """The file of the streamed response is complete. Sends the rest of it."""
+        """Sends the rest of a streamed response. The router calls this when the thread has written all of it."""
         self._is_file_growing = False
         self.send_more()
 
     def finish(self) -> None:
+        """Ends the response, and sends it now instead of at the end of the loop iteration."""
         transport = self.channel.transport
         super().finish()
         transport.flush()
@@ -221,7 +234,11 @@ class OrbitRequest(http.Request):
 
 
 class OrbitChannel(http.HTTPChannel):
-    """One HTTP connection. Its timeouts share one deadline, which the server checks on each tick."""
+    """One HTTP connection. It has one deadline at a time, which the server checks on each tick.
+
+    The deadline is for the headers, for the body, for the next request, or for closing after a refusal. There is none
+    while a complete request is being answered.
+    """
 
     requestFactory = OrbitRequest
     transport: Any  # None after a WebSocket upgrade
@@ -231,12 +248,13 @@ class OrbitChannel(http.HTTPChannel):
         self.is_refused = False  # The connection is closing, and further input is discarded.
         self.is_write_paused = False  # The client is not reading, so the transport's buffer is full.
         self.is_processing = False  # A complete request awaits the end of its response.
-        # `waiting_since` is when the connection last became idle, and `_request_at` is when its request began.
+        # `waiting_since` is when the connection last became idle. A server that is full closes the longest idle one.
+        # `_request_at` is when the current request began.
         self.waiting_since = self._request_at = time.monotonic()
         self._head_begun = False  # Some bytes of the current request have arrived.
         self._seconds_allowed = server_limits.HEAD_SECONDS  # the limit that a 408 response reports
         self._deadline: float | None = self._request_at + server_limits.HEAD_SECONDS
-        self._paused_at = 0.0
+        self._paused_at = 0.0  # when the client stopped reading
         self._lingered_bytes = 0  # discarded since the refusal
 
     # -- Connection lifecycle
@@ -270,7 +288,8 @@ class OrbitChannel(http.HTTPChannel):
             if self._lingered_bytes > server_limits.LINGER_BYTES:
                 self.transport.abortConnection()
             return
-        if not self.is_processing and not self._head_begun:
+        begins_request = not self.is_processing and not self._head_begun
+        if begins_request:
             self._head_begun = True
             self._request_at = time.monotonic()
             self._seconds_allowed = server_limits.HEAD_SECONDS
@@ -327,7 +346,7 @@ class OrbitChannel(http.HTTPChannel):
         telemetry.refused(refusal)
         self._networkProducer.unregisterProducer()
         self.transport.write(refusal.encode())
-        self.transport.resumeProducing()
+        self.transport.resumeProducing()  # The input must be read to be discarded.
         self.transport.loseWriteConnection()
 
     def refuse_or_close(self, refusal: Refusal) -> None:
@@ -342,9 +361,11 @@ class OrbitChannel(http.HTTPChannel):
             self.loseConnection()
 
     def _respondToBadRequestAndDisconnect(self) -> None:
+        """Replaces Twisted's bare 400 for a request that it cannot parse."""
         self.refuse(refusals.bad_request("the request is not valid HTTP"))
 
     def _send100Continue(self) -> None:
+        """Keeps Twisted from asking for the body of a request that `gotLength` has refused."""
         if not self.is_refused:
             super()._send100Continue()
 
@@ -371,7 +392,7 @@ class OrbitChannel(http.HTTPChannel):
     def resumeProducing(self) -> None:
         self.is_write_paused = False
         super().resumeProducing()
-        if self.requests:
+        if self.requests:  # The first is the one that is being answered.
             self.requests[0].send_more()
 
 

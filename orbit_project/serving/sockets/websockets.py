@@ -1,16 +1,16 @@
-"""WebSocket connections: Daphne's protocol with limits, time-outs and flow control.
+"""Adds limits, timeouts and flow control to Daphne's WebSocket protocol, so that no peer can exhaust the server.
 
-- A handshake is refused with a real status and the JSON envelope: a `websocket.close` before the accept carries a close
-  code, which `refusals.of_handshake` maps to a status.
-- Frames beyond the limit of their path (1 MiB by default) are answered 1009 without being read; there
-  is no compression.
-- Pings, silence and slow readers are timed by the monotonic clock.
-- `send` waits while the client does not read, and a connection with 4 MiB or 5 s of unsent data is aborted.
-- The scope's `wait_for_reader` lets an application hold back bulk data (see `read_receipts.py`).
-- Reading stops while the application has not taken the frames that arrived: 64 of them, or 2 MiB.
+An ASGI *application* serves each connection. It takes the peer's messages from an `Inbox`, and calls `send`.
 
-The *application* is the ASGI application that serves a connection. Methods in camelCase override those of Daphne and
-Autobahn, or are called by Twisted's transport.
+- Handshake: the application refuses one by sending `websocket.close` with a close code. `refusals.of_handshake` maps
+  that code to an HTTP status, and the client gets the API's usual JSON error.
+- Reading: it pauses while the inbox is full (64 messages or 2 MiB). A frame that is too long for the connection's path
+  is not read, and closes the connection with the code 1009. There is no compression.
+- Writing: `send` waits while the client does not read. A connection with 4 MiB or 5 s of unsent data is aborted. An
+  application can also hold back bulk data with the scope's `wait_for_reader` (see `read_receipts.py`).
+- Timeouts: the server calls `check` periodically, which pings the peer and disconnects one that does not respond.
+
+Methods in camelCase override those of Daphne and Autobahn, or are called by Twisted's transport.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ _CLOSE_REASON_BYTES_MAX = 123  # A close frame has at most 125 bytes, two of whi
 
 
 class Inbox(asyncio.Queue[dict[str, Any]]):
-    """The messages that the application has not taken yet; resumes reading when there is room again."""
+    """The messages that the application has not taken yet; resumes reading when there is room again.
+
+    `asyncio.Queue` calls `_put` and `_get` for each message that is added or taken.
+    """
 
     def __init__(self, protocol: OrbitWebSocket) -> None:
         super().__init__()
@@ -91,6 +94,7 @@ class OrbitWebSocket(WebSocketProtocol):
     # -- Handshake
 
     def sendHttpErrorResponse(self, code: int, reason: str, responseHeaders: Any = None) -> None:
+        """Sends the API's JSON error instead of Autobahn's text. Autobahn calls this for an invalid handshake."""
         headers = [(str(name), str(value)) for name, value in responseHeaders or ()]
         error = InvalidArgument(reason) if code < 500 else Unavailable(reason)
         refusal = Refusal(code if 400 <= code < 600 else 400, error, headers=headers)
@@ -132,11 +136,13 @@ class OrbitWebSocket(WebSocketProtocol):
         """Ping, and disconnect a peer that is silent or does not read. Replaces Daphne's wall-clock checks."""
         if self.state != self.STATE_OPEN:
             return
-        # While this side does not read, it sees no pongs or frames, so it cannot call the peer stalled or silent.
-        is_blocked = self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX
-        if is_blocked or (self.receipts.is_stalled(now) and not self.is_reading_paused):
+        unsent_for_too_long = self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX
+        # While this side does not read, it sees no pongs or frames. Their absence is then not the peer's fault.
+        is_reading = not self.is_reading_paused
+        unread_for_too_long = is_reading and self.receipts.is_stalled(now)
+        if unsent_for_too_long or unread_for_too_long:
             self._abort("the peer has not read its data for too long")
-        elif not self.is_reading_paused and now - self.last_activity_at > self.server.silence_seconds:
+        elif is_reading and now - self.last_activity_at > self.server.silence_seconds:
             self.serverClose(CLOSE_SILENT, "the peer is not responding")
         elif now - self.last_ping_at >= limits.PING_SECONDS:
             self.last_ping_at = now
@@ -153,6 +159,7 @@ class OrbitWebSocket(WebSocketProtocol):
         self.receipts.on_pong(payload)
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:
+        """Puts a message in the application's inbox, and pauses reading if that fills it."""
         if self.application_queue is None or self.state != self.STATE_OPEN:
             return
         if isBinary:
@@ -202,7 +209,8 @@ class OrbitWebSocket(WebSocketProtocol):
 
     def sendCloseFrame(self, *args: Any, **kwargs: Any) -> None:
         super().sendCloseFrame(*args, **kwargs)
-        # Sending the frame can make `sendData` abort the connection. Autobahn still sets the state to CLOSING then.
+        # Sending the frame can make `sendData` abort the connection, which sets `droppedByMe`. Autobahn does not notice
+        # that, and sets the state to CLOSING although the connection is closed already.
         if self.droppedByMe:
             self.state = self.STATE_CLOSED
 
@@ -234,7 +242,7 @@ class OrbitWebSocket(WebSocketProtocol):
             self.handle_reply(message)
 
     def serverClose(self, code: int | None = None, reason: str | None = None) -> None:
-        """Refuse the handshake, or start the closing one; unlike autobahn's `sendClose`, with any code."""
+        """Refuse the opening handshake, or close an open connection. Unlike Autobahn's `sendClose`, allow any code."""
         if self.state == self.STATE_CONNECTING:
             self._refuse_handshake(refusals.of_handshake(code, reason))
             self.server.protocol_disconnected(self)
@@ -243,6 +251,7 @@ class OrbitWebSocket(WebSocketProtocol):
             self.sendCloseFrame(code=code or _CLOSE_NORMAL, reasonUtf8=reason_bytes or None)
 
     def handle_exception(self, exception: BaseException) -> None:
+        """Ends the connection after its application has raised an exception."""
         if self.state == self.STATE_CONNECTING:
             self._refuse_handshake(Refusal(500, Unavailable("the handshake failed")))
         else:

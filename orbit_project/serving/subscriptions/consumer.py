@@ -87,11 +87,7 @@ class EventConsumer(AsyncWebsocketConsumer):
                 await self.send(message)
             now = time.monotonic()
             if subscription.are_depths_due:
-                # Depths are read at whole multiples of `DEPTH_SECONDS` (ticks), except for the first time. After that
-                # first read, a full interval must pass. After a later one, half is enough to reach the next tick.
-                was_at_tick = depths_at > 0
-                pause = DEPTH_SECONDS / 2 if was_at_tick else DEPTH_SECONDS
-                depths_at = _next_tick(now + pause, DEPTH_SECONDS)
+                depths_at = _next_depths_at(now, was_first_read=depths_at == 0)
             if now >= heartbeat_at:
                 heartbeat_at = _next_tick(now, HEARTBEAT_SECONDS)
                 await self.send(subscription.heartbeat())
@@ -99,8 +95,18 @@ class EventConsumer(AsyncWebsocketConsumer):
                 await self._subscribers.wait(subscription, until=min(heartbeat_at, depths_at))
 
 
+def _next_depths_at(now: float, *, was_first_read: bool) -> float:
+    """Returns the tick at which to read the depths next, so that reads are about `DEPTH_SECONDS` apart.
+
+    The first read can be at any time, even just before a tick, so a full interval must pass after it. Later reads
+    happen just after a tick. Waiting a full interval from there would miss the following tick.
+    """
+    pause = DEPTH_SECONDS if was_first_read else DEPTH_SECONDS / 2
+    return _next_tick(now + pause, DEPTH_SECONDS)
+
+
 def _next_tick(after: float, seconds: float) -> float:
-    """Returns the next multiple of `seconds`. Subscribers whose timers expire together share a read."""
+    """Returns the next *tick*, a multiple of `seconds`. Subscribers who wake at the same tick share a read."""
     return (after // seconds + 1) * seconds
 
 

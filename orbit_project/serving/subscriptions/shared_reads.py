@@ -1,10 +1,10 @@
-"""Reads the event feed once for a group of subscribers, which `subscribers.py` forms with `group_key`.
+"""Reads the event feed once for a group of subscribers, so that many subscribers do not mean many queries.
 
-The feed has two kinds of *entries*, which are unrelated to an outbox's: the events of tasks, and the statuses of
-operation intents.
+`subscribers.py` forms the groups with `group_key`, and calls `read` for each. That reads one page which covers what any
+member may need, and each member then picks its own messages from the page.
 
-A subscriber's *place* is its position in the feed, with the time `since` before which it skips entries. A `since` of 0
-skips none. A subscriber is *behind* until it has read a page that was not full.
+The feed's *entries* are the events of tasks and the statuses of operation intents. A subscriber's `place` has its
+`position` in the feed, and a time `since`. It skips the entries from before that time, or none if `since` is 0.
 """
 
 from collections.abc import Hashable, Sequence
@@ -44,13 +44,16 @@ def read(group: Sequence[Subscription]) -> Outcomes:
 def group_key(subscription: Subscription) -> Hashable:
     """Returns a value that is equal for subscribers who can share a read.
 
-    One that is behind shares only with those at the same place. One that skips the entries before `since` does not
-    share with those that want them, because it would have to wait while they are read.
+    Subscribers who have reached the end of the feed are close together, so one page serves them all. A subscriber that
+    is behind can be anywhere in the feed, so it shares only with those at exactly the same place.
     """
+    namespace_id = subscription.principal.namespace_id
     kinds = subscription.with_events, subscription.with_operations
+    if subscription.is_behind:
+        return namespace_id, kinds, subscription.place
+    # A subscriber that skips the old entries would have to wait while they are read for one that wants them.
     skips_history = bool(subscription.place.since)
-    place = subscription.place if subscription.is_behind else skips_history
-    return subscription.principal.namespace_id, kinds, place
+    return namespace_id, kinds, skips_history
 
 
 def _page_for(group: Sequence[Subscription]) -> Page:

@@ -1,7 +1,10 @@
 """Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop.
 
 A *subscriber* is a WebSocket client that receives a namespace's feed: the events of tasks, the statuses of operation
-intents, or both. Subscribers who can share one read of the feed form a *group*. A *drain* is the graceful shutdown.
+intents, or both. Its consumer (`consumer.py`) enters `admitted`, and then alternates between `read` and `wait`.
+
+Subscribers who ask for a similar read at the same time form a *group*, and one query serves them all. They wait through
+`LongPolls`, which checks for changes once for everyone who waits. A *drain* is the node's graceful shutdown.
 """
 
 import asyncio
@@ -29,7 +32,9 @@ from workers_app.hint_relay import HintRelay
 
 DRAINING: Final = "the node is shutting down; connect to another node"
 READ_SECONDS_MIN: Final = 0.1  # between two reads at the end of a busy feed
-_NO_EVENTS: Final = "no events"  # the kind of wait for subscribers who do not want the events of tasks
+# The key of a wait is `(kind, namespace ID)`. The kind "events" ends at each new task event. Subscribers who want no
+# task events use this kind instead, which the check for long polls (`changed`) ignores.
+_NO_EVENTS: Final = "no events"
 
 
 class Subscribers:
@@ -77,7 +82,7 @@ class Subscribers:
             with telemetry.SUBSCRIBERS.track_inprogress():
                 yield
         finally:
-            self._counts -= Counter([application_id])
+            self._counts -= Counter([application_id])  # This also removes a count that reaches 0.
 
     async def read(self, subscription: Subscription) -> list[str]:
         """Returns the subscriber's next messages. It joins a read for its group that has not begun, or adds one."""
@@ -87,7 +92,8 @@ class Subscribers:
             self._next_reads[key] = ([], reading)
         group, reading = self._next_reads[key]
         group.append(subscription)
-        outcome = (await asyncio.shield(reading))[subscription]  # The others need it even if this one disconnects.
+        outcomes = await asyncio.shield(reading)  # The others need the read even if this subscriber disconnects.
+        outcome = outcomes[subscription]
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
@@ -99,7 +105,7 @@ class Subscribers:
             admitted = asyncio.Event()
             self._throttle.admit(application_id, Kind.LONG_POLL, admitted.set, is_tenant=True)
             await admitted.wait()
-            group, _ = self._next_reads.pop(key)
+            group, _ = self._next_reads.pop(key)  # Until now, further subscribers could join the group.
             try:
                 return await self.pool.run(partial(shared_reads.read, group), key=application_id)
             except Exception as error:  # Each subscriber that is still connected reports it.
@@ -110,28 +116,35 @@ class Subscribers:
         principal, now = subscription.principal, time.monotonic()
         position, since = subscription.place  # how far it has read, and the time before which it skips entries
         wait_ms = math.ceil((until - now) * 1000)
-        options = {"operations": subscription.with_operations, "since": since}
+        options = {"operations": subscription.with_operations, "since": since}  # `_changed` reads `wait.document`.
         kind = "events" if subscription.with_events else _NO_EVENTS
         wait = Wait((kind, principal.namespace_id), position, wait_ms, options)
-        # All who wait resume at the same tick of the clock, so that they share the next read.
+        # A change ends the wait no sooner than at the next multiple of `READ_SECONDS_MIN`. On a busy feed, subscribers
+        # therefore wake together, and share the next read.
         seconds_min = READ_SECONDS_MIN - now % READ_SECONDS_MIN
         await self._waits.hold(wait, caller=principal.application_id, arrived_at=now, seconds_min=seconds_min)
 
 
 def _changed(waits: Sequence[Wait]) -> set[Key]:
-    """Returns the keys of the waits that have new task events, or new statuses of operations if they want those."""
-    found = changed(waits)  # the keys with new task events; it ignores the kind `_NO_EVENTS`
-    for_operations: dict[Key, list[Wait]] = defaultdict(list)
+    """Returns the keys of the waits that have something new to read. `LongPolls` calls this in a thread."""
+    changed_keys = changed(waits)
+    waits_for_operations: dict[Key, list[Wait]] = defaultdict(list)
     for wait in waits:
-        if wait.document["operations"] and wait.key not in found:
-            for_operations[wait.key].append(wait)
-    for (kind, namespace_id), key_waits in for_operations.items():
-        seen = min(wait.seen for wait in key_waits)
-        since = min(wait.document["since"] for wait in key_waits)
-        # A new status is *unsequenced* until a read gives it a position in the feed. `changed` finds only statuses
-        # that have a position, and it ignores the kind `_NO_EVENTS`. The two remaining cases are checked here.
-        if status_feed.has_unsequenced(namespace_id, since) or (
-            kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, seen)
-        ):
-            found.add((kind, namespace_id))
-    return found
+        if wait.document["operations"] and wait.key not in changed_keys:
+            waits_for_operations[wait.key].append(wait)
+    for key, key_waits in waits_for_operations.items():
+        if _has_new_statuses(key, key_waits):
+            changed_keys.add(key)
+    return changed_keys
+
+
+def _has_new_statuses(key: Key, waits: Sequence[Wait]) -> bool:
+    """Whether an operation has a status that one of these waits has not seen, and that `changed` does not find."""
+    kind, namespace_id = key
+    seen = min(wait.seen for wait in waits)
+    since = min(wait.document["since"] for wait in waits)
+    # A new status has no position in the feed until a read gives it one. `changed` does not find such a status.
+    if status_feed.has_unsequenced(namespace_id, since):
+        return True
+    # `changed` does find a status that has a position, but only for the kind "events".
+    return kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, seen)

@@ -1,9 +1,12 @@
 """Parses a subscriber's request, and selects its messages from the pages of the feed.
 
 A *subscriber* is a WebSocket client that receives a namespace's feed. The feed's *entries* are the events of tasks
-(`Event`) and the statuses of operation intents (`Notification`). A subscriber's *place* is its position in the feed,
-with the time `since` before which it skips entries. A *cursor* is a place as the client sees it. A queue's *depth* is
-its backlog.
+(`Event`) and the statuses of operation intents (`Notification`). A subscriber can also ask for the *depth* (the
+backlog) of some queues.
+
+`shared_reads.py` reads one `Page` for several subscribers, and passes it to each one's `advance`. That picks the
+entries after the subscriber's *place*, which is a position in the feed with a time `since`. Entries from before that
+time are skipped. Each message has its place as a *cursor*, with which the client can resume after a disconnect.
 """
 
 import time
@@ -42,7 +45,10 @@ class Page:
         self._messages: dict[Place, str] = {}
 
     def message(self, entry: Event | Notification, since: int) -> str:
-        """Returns the entry's message. Its cursor includes `since`, so subscribers share it only if theirs is equal."""
+        """Returns the entry's message for a subscriber with this `since`.
+
+        The message's cursor includes `since`, so the message is cached separately for each value.
+        """
         assert entry.position is not None
         place = Place(entry.position, since)
         if place not in self._messages:
@@ -67,6 +73,7 @@ class Subscription:
             except NotFound:
                 raise InvalidArgument.field("depth", f"{queue_id} is not a queue of this namespace") from None
         if self.with_operations and query.text("after") == NOW:
+            # `feed_place` would consider only task events, but the statuses so far must be skipped too.
             self.place = status_feed.start_now(self.principal.namespace_id)
         else:
             self.place = feed_place(self.principal, query.text("after"))
@@ -96,12 +103,15 @@ class Subscription:
         return messages
 
     def heartbeat(self) -> str:
+        """Returns the message that tells the subscriber its current cursor."""
         return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.place))
 
     def _wants(self, entry: Event | Notification) -> bool:
         """Whether the entry comes after this subscriber's place, and its credential may see it."""
-        if (entry.position or 0) <= self.place.position or from_datetime(entry.created_at) < self.place.since:
+        was_read = (entry.position or 0) <= self.place.position
+        if was_read or from_datetime(entry.created_at) < self.place.since:
             return False
+        # A credential can be limited to some queues. A status belongs to no queue.
         return not isinstance(entry, Event) or self.principal.in_scope(entry.queue_id)
 
     def _require_permissions(self) -> None:

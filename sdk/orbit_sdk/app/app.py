@@ -1,4 +1,12 @@
-"""The App class: a set of tasks that share a configuration, a client and a worker."""
+"""The App class: a set of tasks that share a configuration, a client and a worker.
+
+Most of the state is about choosing the client. The first of these that applies is used:
+
+1. Inside the test helper `orbit_in_memory`, the in-memory client.
+2. The client or credentials that the App was given in code, or else the credentials in the environment.
+3. With the outbox, the client of the surrounding Django project.
+4. A client of the App's own, with the credentials of that project.
+"""
 
 # The first matching overload of `task` is the right one.
 # mypy: disable-error-code="overload-overlap"
@@ -78,7 +86,7 @@ class App:
         self._client = client
         self._has_given_client = client is not None  # whether `_client` came from the caller
         self._uses_project = False  # whether `_client` has the credentials of a Django project
-        # The module that creates the App is part of the name under which the App owns its schedules.
+        # Orbit records which App owns a schedule. The name of the module that creates the App helps to identify it.
         self._module_name = sys._getframe(1).f_globals.get("__name__", "")
         self._locks: dict[int, threading.Lock] = {}  # by process ID
 
@@ -118,10 +126,12 @@ class App:
     def _has_own_credentials(self) -> bool:
         """Whether the App's credentials come from code or from the environment, and not from a Django project.
 
-        Unlike `has_own_client`, this counts the environment, including what it held when `_client` was built.
+        Unlike `has_own_client`, this also counts the environment. Once `_client` has been built from the environment,
+        the answer stays True even if the variables are removed.
         """
         in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
-        return self.has_own_client or in_environment or (self._client is not None and not self._uses_project)
+        was_built_with_own = self._client is not None and not self._uses_project
+        return self.has_own_client or in_environment or was_built_with_own
 
     @property
     def has_own_client(self) -> bool:
@@ -136,6 +146,7 @@ class App:
         if client is not None:
             client.close()
 
+    # The overloads only tell a type checker what kind of task results. `task_types.py` explains them.
     @overload
     def task(
         self, function: TakesCtx[C, P, Never], /, **options: Unpack[DecoratorOptions]
@@ -228,11 +239,12 @@ class App:
         """
         if is_id(result_id):
             handle, name, version = sending.find(self, result_id)
-            versions = {task.version: task for task in self.tasks.values() if name in task.names}
-            if version in versions:
+            tasks_by_version = {task.version: task for task in self.tasks.values() if name in task.names}
+            if version in tasks_by_version:
                 # This makes `get` convert the result to the types in the task's return annotation.
-                handle._restore = versions[version]._restored_result
-            if versions or name == FLOW_HANDLER:  # A flow (chain, group or chord) is a task with this name.
+                handle._restore = tasks_by_version[version]._restored_result
+            is_flow = name == FLOW_HANDLER  # a chain, group or chord
+            if tasks_by_version or is_flow:  # Any version of the task will do.
                 return handle
         raise NotFound(code="NOT_FOUND", status=404, message=f"this app has no task with the id {result_id!r}")
 
@@ -241,7 +253,10 @@ class App:
         return await sending.in_thread(self, lambda: self.get_result(result_id))
 
     def _submit(self, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
-        """Submit directly, without the outbox, and retry while the outcome is unknown. `key` is the idempotency key."""
+        """Submit directly, and retry while the outcome is unknown. `key` is the idempotency key.
+
+        `sending.py` calls this for an App without the outbox.
+        """
         key = new_direct_key() if key is None else key
         client, seconds = self.client, self.config.submit_seconds
         look_up_queue(client, task.queue, seconds=seconds)  # Caches the queue's ID, which the submission needs.
@@ -268,7 +283,7 @@ class App:
             return client.create_queue(name, weight=None if weight == 1 else weight, default_priority=priority)
         except AlreadyExists as exists:
             queue = client.get_queue(str(exists.detail("queue_id")))
-        client.credentials = client.credentials.with_queues({name: queue.queue_id})
+        client.credentials = client.credentials.with_queues({name: queue.queue_id})  # Caches the queue's ID.
         if name not in self.config.queues or (queue.weight, queue.default_priority) == (weight, priority):
             return queue
         return client.update_queue(queue.queue_id, queue.revision, weight=weight, default_priority=priority)
@@ -304,7 +319,7 @@ class App:
         )
         self.register(worker.handlers)
         # In the background, the worker declares the App's schedules to Orbit, and submits its `on_settled` tasks.
-        source = app_source(self, self._module_name)
+        source = app_source(self, self._module_name)  # the name under which the App owns its schedules
         schedules = ScheduleSync(self.credentials, source, lambda: app_schedules(self), declared_tasks(self))
         worker.background += [schedules.run, SettledAppTasks(self).run]
         return worker

@@ -4,7 +4,13 @@
     chord(group(price.s(line) for line in lines), total.s()).delay()
 
 A flow is submitted as one task (`orbit.flow`) that any worker of the queue can run. Its parts run as child tasks.
-A *part* is a `Signature` or a nested `Flow`, and the method `part` returns its JSON.
+
+A *part* is a `Signature` (one call of a task) or a nested `Flow`. `Flow.apply_async` checks all parts first, because a
+mistake would otherwise show only after earlier parts have run. It then converts the parts to JSON with their method
+`part`, and submits that as the payload.
+
+A child task that names no fairness key gets the key of its parent. So if the caller gives the whole flow a key, the
+parts must leave out their own. The parameter `inherits_key` is True in that case.
 """
 
 from __future__ import annotations
@@ -33,7 +39,8 @@ from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
 
-PriorityOf = Callable[["AppTask[Any, Any]"], int | None]  # returns the priority of a part with this task
+# Returns the priority for a part's task: the one that the caller gave the whole flow, or else the task's default.
+PriorityOf = Callable[["AppTask[Any, Any]"], int | None]
 
 
 def _default_priority(task: AppTask[Any, Any]) -> int | None:
@@ -86,22 +93,25 @@ class Signature:
         return replace(options, debounce=None, unique=None, fairness_key=None if inherits_key else options.fairness_key)
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
-        """Raises TypeError unless the task takes its arguments, after the previous result if it `follows` a part."""
-        previous_result = [None] if follows and not self.immutable else []  # None stands in for its value.
-        if previous_result and callable(self.task.options.resource_key):
+        """Raise TypeError unless the task accepts its arguments. `follows` means that a part comes before this one."""
+        gets_previous_result = follows and not self.immutable
+        if gets_previous_result and callable(self.task.options.resource_key):
             raise ConfigError(
                 f"{self.task.name}: a resource_key function needs all arguments when the flow is submitted, "
                 "but this task receives the previous result. Use si(), or a string as resource_key"
             )
-        if previous_result and not inherits_key and callable(self.task.options.fairness_key):
+        if gets_previous_result and not inherits_key and callable(self.task.options.fairness_key):
             raise ConfigError(
                 f"{self.task.name}: a fairness_key function needs all arguments when the flow is submitted, "
                 "but this task receives the previous result. Use si(), or pass fairness_key to the flow's apply_async()"
             )
+        previous_result = (
+            [None] if gets_previous_result else []
+        )  # None stands in for the value, which is not known yet.
         try:
             self.task.payload([*previous_result, *self.args], self.kwargs)
         except TypeError as error:
-            hint = " (the previous result is passed first; si() leaves it out)" if previous_result else ""
+            hint = " (the previous result is passed first; si() leaves it out)" if gets_previous_result else ""
             raise TypeError(f"{self.task.name}: {error}{hint}") from None
 
     def _restored_result(self, result: Any) -> Any:
@@ -124,18 +134,22 @@ class Flow:
         return part if self.then is None else {**part, "then": self.then.part(priority_of, inherits_key=inherits_key)}
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
+        """Check the arguments of every part. `follows` means that this flow receives the result of an earlier part."""
         for position, member in enumerate(self.parts):
-            gets_previous_result = follows or (self.kind == "chain" and position > 0)
-            member._check_arguments(follows=gets_previous_result, inherits_key=inherits_key)
+            member_follows = follows or (self.kind == "chain" and position > 0)
+            member._check_arguments(follows=member_follows, inherits_key=inherits_key)
         if self.then is not None:
             self.then._check_arguments(follows=True, inherits_key=inherits_key)
 
     def _check_length(self, *, has_deadline: bool) -> None:
         """Raises InvalidRequest for a flow that would exceed a limit after some of its parts have run."""
-        what, parts_max = self.kind, GROUP_PARTS_MAX
-        # A chain records one step for each part, and with a deadline two. A task can have `STEPS_MAX` steps.
-        if self.kind == "chain":
-            what, parts_max = ("chain with expires_in", STEPS_MAX // 2) if has_deadline else ("chain", STEPS_MAX)
+        # A task can record `STEPS_MAX` steps. A chain records one step for each part, or two if it has a deadline.
+        if self.kind != "chain":
+            what, parts_max = self.kind, GROUP_PARTS_MAX
+        elif has_deadline:
+            what, parts_max = "chain with expires_in", STEPS_MAX // 2
+        else:
+            what, parts_max = "chain", STEPS_MAX
         if len(self.parts) > parts_max:
             raise FlowTooLarge("flow", f"a {what} can have at most {parts_max} parts, not {len(self.parts)}")
         for member in (*self.parts, self.then):
@@ -146,6 +160,7 @@ class Flow:
         """Convert the flow's result to the types in the return annotations of the tasks that produced it."""
         if self.kind == "group":
             return [member._restored_result(item) for member, item in zip(self.parts, result, strict=True)]
+        # The result of a chain or a chord is that of the part that runs last.
         last = self.then or next(reversed(self.parts), None)
         return result if last is None else last._restored_result(result)
 
@@ -188,6 +203,7 @@ class Flow:
         self._check_arguments(follows=False, inherits_key=inherits_key)
         priority_of = _default_priority if priority is None else lambda task: priority
         self._check_submissions(priority_of)
+
         self._look_up_queues()
         flow_json = self.part(priority_of, inherits_key=inherits_key)
         task = SubmitTask(
@@ -201,17 +217,22 @@ class Flow:
             sensitive=any(part_task.options.sensitive for part_task in self.tasks),
         )
         options = {"expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce}
-        task = TaskOptions.of_call(options).apply(with_start_time(task, delay, run_after), (), {})
+        flow_options = TaskOptions.of_call(options)
+        task = with_start_time(task, delay, run_after)
+        task = flow_options.apply(task, (), {})  # A flow has no arguments for an option's function to read.
 
         def legacy_form() -> SubmitTask:
-            """Build what earlier releases sent for this flow. `send` tries it after an idempotency conflict."""
+            """Build what earlier releases sent for this flow. `send` tries it after an idempotency conflict.
+
+            Those releases did not mark Decimals, and gave each part only the priority that its task declares.
+            """
             flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
             return replace(task, payload=shortened({"flow": flow}), priority=priority)
 
         # If the flow is sensitive, its arguments are masked in the reports about an exception from this block.
         with masking_errors(flow_json, when=task.sensitive):
             handle = send(first.app, key, task, legacy_form=legacy_form)
-        handle._restore = self._restored_result
+        handle._restore = self._restored_result  # `handle.get()` converts the result with this.
         return handle
 
     async def adelay(self, *, priority: int | None = None) -> TaskHandle[Any]:
@@ -244,7 +265,8 @@ class Flow:
     def _own_priority(self, priority_of: PriorityOf) -> int | None:
         """Return the priority of the flow's own task, which is the highest of any part.
 
-        It is None if a part has no priority, because that part would inherit the flow's instead of the default.
+        It is None if any part has no priority. Such a part should get the server's default, but a child task without
+        a priority inherits that of its parent.
         """
         priorities = [priority_of(task) for task in self.tasks]
         return None if None in priorities else max(priority for priority in priorities if priority is not None)
@@ -269,7 +291,10 @@ def _common_fairness_key(flow: Mapping[str, Any]) -> str | None:
 
 
 def _fairness_keys(part: Mapping[str, Any]) -> Iterator[str | None]:
-    """Yield the fairness key of each signature in a part's JSON. Only a signature has a `handler`."""
+    """Yield the fairness key of each signature in a part's JSON.
+
+    A signature has the member `handler`. A flow is `{kind: [part, …]}`, and a chord also has `"then": part`.
+    """
     if "handler" in part:
         yield part.get("fairness_key")
         return

@@ -66,7 +66,9 @@ class TaskHandle(Controls, Generic[R]):
     It inherits the methods that act on the task, such as `cancel`, from `Controls`.
     """
 
-    _restore: Callable[[Any], Any] | None = None  # gives the result the types that the task's annotation names
+    # Converts the stored result to the types in the task's return annotation. The task or flow sets this after it has
+    # submitted the call, and so does `App.get_result`.
+    _restore: Callable[[Any], Any] | None = None
 
     def __init__(self, app: App, accepted: Accepted) -> None:
         self._app = app
@@ -140,8 +142,12 @@ class TaskHandle(Controls, Generic[R]):
 
     async def aget(self, timeout: float | None = None) -> R:  # noqa: ASYNC109 (as in `get`)
         """The async form of `get`. It polls at least once a second, and occupies no thread between polls."""
-        # `get(0)` raises WaitTimeout while the task is unfinished, and `poll_task` then calls it again.
-        return await poll_task(self.id, lambda: self._in_thread(lambda: self.get(0)), timeout)
+
+        async def check() -> R:
+            # `get(0)` raises WaitTimeout while the task is unfinished, and `poll_task` then checks again.
+            return await self._in_thread(lambda: self.get(0))
+
+        return await poll_task(self.id, check, timeout)
 
     @property
     def _client(self) -> OrbitClient:

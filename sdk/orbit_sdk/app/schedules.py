@@ -31,8 +31,8 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
     version_counts = Counter(task.name for task in scheduled)
     plans = []
     for task in scheduled:
-        # A plan whose name has no version survives a new version of its task, and so does its pause. The name therefore
-        # includes the version only if several versions are scheduled.
+        # If the plan's name had the task's version, a new version would get a new plan, and an operator's pause would
+        # be lost. The name therefore includes the version only if several versions are scheduled.
         name = task.name if version_counts[task.name] == 1 else f"{task.name}@{task.version}"
         when, aliases = task.options.schedule, _plan_names(task)
         with task_name_in_errors(task.name):
@@ -43,7 +43,11 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
 
 
 def declared_tasks(app: App) -> list[DeclaredTask]:
-    """Return each task's name, queue and aliases. Orbit updates the plans from `set_schedule` to match them."""
+    """Return each task's name, queue and aliases, which a worker sends to Orbit.
+
+    A plan that `set_schedule` has created is not declared in code. With this list, Orbit can still update such a plan
+    when its task is renamed or moves to another queue.
+    """
     return [DeclaredTask(task.name, task.queue, task.options.aliases or ()) for task in app.tasks.values()]
 
 
@@ -74,10 +78,10 @@ def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
 
 
 def app_source(app: App, module_name: str) -> str:
-    """The name under which an App that was created in this module owns its plans, such as `reports:app:default`.
+    """Return the name under which the App owns its plans, such as `reports:app:default`.
 
-    It consists of the module, the variable that holds the App, and the default queue. A name that is too long loses its
-    beginning.
+    It consists of the module that created the App, the variable that holds the App, and the default queue. A name that
+    is too long loses its beginning.
     """
     if app.config.schedule_source is not None:
         return app.config.schedule_source

@@ -1,7 +1,11 @@
 """Sends a task or a flow of an App, and finds it again: directly, or through the outbox of a Django project.
 
-A *flow* is a chain, group or chord. A `key` is an idempotency key. A `Definition` has a task's former names and the
-options that the call set itself, so that a repeated call is recognized after a deploy has changed the other options.
+A *flow* is a chain, group or chord, and a `key` is an idempotency key. Repeating a call with its key must return the
+earlier task. But the same call may no longer produce the same submission, and the key then causes a conflict:
+
+- A deploy may have renamed the task or changed its options. A `Definition` has the former names, and tells which
+  options the call has set itself. Differences in the other options are ignored.
+- An earlier release of the SDK may have encoded the call differently. `legacy_form` builds that encoding.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ LegacyForm = Callable[[SubmitTask], SubmitTask]  # converts a submission to what
 
 
 class OutboxWriter(Protocol):
-    """Writes tasks to an outbox and returns their handles."""
+    """Writes tasks to an outbox and returns their handles. The Django integration's `OutboxHandle` implements it."""
 
     def write(self, app: App, key: str | None, task: SubmitTask, definition: Definition | None) -> TaskHandle[Any]: ...
 
@@ -53,11 +57,11 @@ class OutboxWriter(Protocol):
 
 
 class Outbox(NamedTuple):
-    """How to write to an outbox, its error for a key that has other content, and the policy of its namespace."""
+    """What an App needs from a Django project's outbox."""
 
     writer: OutboxWriter
-    conflict: type[OrbitError]
-    find_policy: Callable[[], Policy | None]
+    conflict: type[OrbitError]  # what `writer` raises for a key that was used with other content
+    find_policy: Callable[[], Policy | None]  # returns the namespace's policy (STRICT or AGED), if it is known
 
 
 _outbox: Outbox | None = None
@@ -87,9 +91,11 @@ def send(
     if app.config.outbox:
         check_before_sending(app, task)
         outbox = _registered_outbox()
-        submit, conflict = partial(outbox.writer.write, app, key, definition=definition), outbox.conflict
+        submit = partial(outbox.writer.write, app, key, definition=definition)
+        conflict = outbox.conflict
     else:
-        submit, conflict = partial(_submit, app, key, definition), IdempotencyConflict
+        submit = partial(_submit, app, key, definition)
+        conflict = IdempotencyConflict
     try:
         return submit(task)
     except conflict:
@@ -121,9 +127,8 @@ def send_many(
         return _registered_outbox().writer.write_many(app, submissions, legacy_form, definition)
 
     def submit_one(item: BatchItem) -> Accepted:
-        return send(
-            app, item.key, item.task, legacy_form=lambda: legacy_form(item.task), definition=definition
-        ).accepted
+        handle = send(app, item.key, item.task, legacy_form=partial(legacy_form, item.task), definition=definition)
+        return handle.accepted
 
     items = [BatchItem(key or new_direct_key(), task) for key, task in submissions]
     # This sends batches, and calls `submit_one` for each item that its batch did not accept.
@@ -132,6 +137,7 @@ def send_many(
 
 
 def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:
+    """Set or delete the schedule `name`, directly or through the outbox."""
     if app.config.outbox:
         _registered_outbox().writer.write_schedule_change(name, change)
     else:
@@ -139,7 +145,10 @@ def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:
 
 
 def check_before_sending(app: App, task: SubmitTask) -> None:
-    """Raise ConfigError if Orbit would refuse a task that reaches it later, from the outbox or from a flow."""
+    """Raise ConfigError if Orbit would refuse the task.
+
+    A task from the outbox or from a flow reaches Orbit later, when its caller can no longer see a refusal.
+    """
     with task_name_in_errors(task.handler):
         check_submission(task, partial(policy_of_app, app))
 
@@ -150,8 +159,9 @@ def policy_of_app(app: App) -> Policy | None:
         return _registered_outbox().find_policy()
     is_testing_in_memory = in_memory.orbit is not None
     if not is_testing_in_memory and app._client is None and not app._has_own_credentials:
-        # `manage.py check` may run without the environment variables that name the App's real server. An App without
-        # credentials of its own would then use the Django project's, which may be for another namespace.
+        # `app.credentials` would now fall back on the Django project's credentials. But this may be `manage.py check`,
+        # running without the environment variables that name the App's real server. The project's namespace may have
+        # another policy, so the policy counts as unknown.
         return None
     try:
         return app.credentials.policy

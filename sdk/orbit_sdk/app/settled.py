@@ -4,9 +4,9 @@ A task is *settled* when its unknown outcome is resolved, which the event RECONC
 that `on_settled` names. Every worker of the App reads Orbit's event feed and submits the followers. An idempotency key
 prevents duplicates, so reading an event again is harmless.
 
-A *cursor* is a position in the feed. An App has no database, so a worker periodically saves its cursor in Orbit, as the
-payload of a canceled task: a *checkpoint*. A new worker starts at the newest checkpoint. If there is none, the worker
-starts LOOK_BACK_EVENTS before the end of the feed, and saves a checkpoint at once.
+A new worker must know where to start reading, but an App has no database to store a *cursor* (a position in the feed).
+So a worker periodically saves its cursor in Orbit, as the payload of a canceled task: a *checkpoint*. A new worker
+starts at the newest checkpoint. If there is none, it starts LOOK_BACK_EVENTS before the end of the feed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ WAIT_MS = 1000  # how long one request waits for new events
 FAILURE_SECONDS = 5.0  # the pause after a failed read
 EVENTS_PER_CHECKPOINT = 20_000
 # Without a checkpoint, a worker starts this many events before the end. A worker before 1.10.0 saved its first
-# checkpoint only after that many, so its successor must look back as far.
+# checkpoint only after 20,000 events, so the worker that replaces it must look back at least that far.
 LOOK_BACK_EVENTS = 20_000
 _CHECKPOINT_DELAY_MS = 86_400_000  # A day, so that a checkpoint's task is canceled long before it could start.
 
@@ -66,7 +66,8 @@ class SettledAppTasks:
             for name in task.names
         }
         self._app = app
-        # A saved cursor is valid only for the set of tasks that had `on_settled` when it was saved.
+        # A checkpoint's task name includes a digest of the followed tasks. If another task gets `on_settled`, the old
+        # checkpoints are no longer found. They would skip events of that task that nobody has handled.
         followed = hashlib.sha256(repr(sorted(self._followers)).encode()).hexdigest()[:16]
         self._checkpoint_handler = f"orbit.settled.{followed}"
         self._cursor: str | None = None
@@ -78,7 +79,8 @@ class SettledAppTasks:
         """Read events until `stopping` is set. A persistent failure is logged once, and retried."""
         for warning in signature_warnings(self._app):
             _log.warning("%s", warning)
-        # Without an early checkpoint, a worker that starts after a long stop could miss events beyond its look-back.
+        # Save a checkpoint right after the first read. If this worker stopped without one, and more than
+        # LOOK_BACK_EVENTS events followed, the next worker would miss the oldest of them.
         self._saves_first_position = True
         pause = 0.0
         last_failure = None
@@ -99,7 +101,7 @@ class SettledAppTasks:
             return 0
         self._postponed.retry_due()
         cursor = self._cursor or self._saved_cursor(client)
-        page, restarted = read_feed(client, cursor, wait_ms=wait_ms, look_back=LOOK_BACK_EVENTS)
+        page, was_cursor_rejected = read_feed(client, cursor, wait_ms=wait_ms, look_back=LOOK_BACK_EVENTS)
         for event in page.items:
             follow = partial(self.follow, client, event, client.submit_task)
             if event.type is EventType.RECONCILED:
@@ -107,16 +109,27 @@ class SettledAppTasks:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", follow)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
-        # `restarted` means that Orbit rejected the cursor, so the saved checkpoint must be replaced.
-        needs_checkpoint = self._saves_first_position if cursor is None else restarted
-        needs_checkpoint |= self._unsaved_events >= EVENTS_PER_CHECKPOINT
-        if needs_checkpoint and not self._postponed:  # A new worker must read the events of postponed followers again.
+        if self._needs_checkpoint(had_cursor=cursor is not None, was_cursor_rejected=was_cursor_rejected):
             self._unsaved_events = 0  # This is reset first, so that a failed save is not repeated for every page.
             self._save_cursor(client)
         return len(page.items)
 
+    def _needs_checkpoint(self, *, had_cursor: bool, was_cursor_rejected: bool) -> bool:
+        """Whether to save the cursor after the page that was just read."""
+        # Postponed followers are only in memory. If this worker dies, the next one must read their events again.
+        if self._postponed:
+            return False
+        if self._unsaved_events >= EVENTS_PER_CHECKPOINT:
+            return True
+        if not had_cursor:
+            return self._saves_first_position
+        return was_cursor_rejected  # The checkpoint has a useless cursor then, and must be replaced.
+
     def follow(self, client: OrbitClient, event: Event, submit: Callable[[str, SubmitTask], object]) -> None:
-        """If the event settles a task of the App, `submit` its `on_settled` task with a key. Raises OrbitError."""
+        """If the event settles a task of the App, call `submit` with the follower's key and request. Raises OrbitError.
+
+        The worker of a Django project reads the feed itself, and calls this with a `submit` that can use the outbox.
+        """
         settled = settled_task(client, event)
         follower = None if settled is None else self._followers.get((settled.handler, settled.handler_version))
         # It is too late if the settled task's arguments, which the follower needs, have been erased.
@@ -129,8 +142,8 @@ class SettledAppTasks:
                 _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
             return
         try:
-            # If Orbit was restored from a backup, the follower may already have run after that backup was made. The
-            # submission then carries a token, with which Orbit runs the follower only if that is safe.
+            # If Orbit was restored from a backup, it may have forgotten that the follower has run. The settled task
+            # then has a restore token. A submission with that token starts only if it is safe to run twice.
             with inheriting(restore_token_of(settled)):
                 submit(follower_key(event), request)
         except IdempotencyConflict:
@@ -145,12 +158,13 @@ class SettledAppTasks:
             for task in self._app.tasks.values()
             if settled.handler in task.names and task.version == settled.handler_version
         )
-        # The first step restores tuples and enum members. The second marks the arguments that were converted for JSON,
-        # so that `readable_arguments` can convert them to the follower's annotated types.
+        # Restore the tuples and enum members, according to the annotations of the settled task.
         args, kwargs = original._restored_arguments(settled.payload["args"], settled.payload["kwargs"])
+        # `typed` lists the arguments that were converted for JSON. Label them, so that they are converted back below.
         args, kwargs = wrapped_arguments(args, kwargs, settled.payload.get("typed", ()))
         # This adds `outcome`, and `result` if the follower takes it.
         kwargs = follower_kwargs(follower.function, args, kwargs, settled, takes_context=follower._takes_context)
+        # Convert the labeled arguments to the types in the follower's annotations.
         args, kwargs = follower._types.readable_arguments(args, kwargs)
         return follower.request(args, kwargs, sensitive=settled.sensitive or None)
 
@@ -162,9 +176,10 @@ class SettledAppTasks:
     def _save_cursor(self, client: OrbitClient) -> None:
         """Save a checkpoint: submit a delayed task whose payload is the cursor, and cancel it."""
         queue = next(iter(self._followers.values())).queue
-        window = _CHECKPOINT_DELAY_MS
+        delay_ms = _CHECKPOINT_DELAY_MS
+        # If the cancel fails, the task expires as soon as it is due.
         checkpoint = SubmitTask(
-            queue, self._checkpoint_handler, self._cursor, delay_ms=window, expires_in_ms=window + 1
+            queue, self._checkpoint_handler, self._cursor, delay_ms=delay_ms, expires_in_ms=delay_ms + 1
         )
         accepted = client.submit_task(f"settled:{secrets.token_hex(16)}", checkpoint)
         DirectControl(client, accepted.task_id).cancel("This task only records how far on_settled has read the events.")

@@ -1,8 +1,12 @@
 """Wraps a function as a task that can be called, submitted and run by a worker.
 
-A task's payload is `{"args": […], "kwargs": {…}}`. Its optional member `typed` lists the arguments that were converted
-for JSON. `marked` makes the Decimals in a value arrive as Decimals, and `unmarked` gives the form that earlier releases
-sent. A *handler* is the wrapper around the function that a worker calls with a context and a payload.
+On the caller's side, `apply_async` checks the arguments, builds a request and sends it. The request's payload is
+`{"args": […], "kwargs": {…}}`. An argument that JSON cannot express is converted, and the payload's member `typed` then
+lists its position or name. Decimals get a mark (`marked`), so that they are not decoded as floats.
+
+On the worker's side, `register` adds the task's *handler*: a wrapper that the worker calls with a context and a
+payload. The handler converts the arguments back, calls the function inside the App's middleware, and converts the
+result to JSON.
 """
 
 from __future__ import annotations
@@ -93,11 +97,11 @@ class AppTask(Schedulable, Generic[P, R]):
         if takes_context and not (parameters and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD):
             raise ConfigError(f"task {self.name!r}: takes_context needs a first parameter for the context")
         self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
-        # `_signature` is the declared signature without the context. Decorators and middleware can change the
-        # arguments, and `_parameters` describes what a caller must then pass. `_types` converts arguments and results
-        # according to the annotations.
+        # The declared signature, without the context.
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
+        # What a caller must pass. This differs from the signature if a decorator or middleware supplies arguments.
         self._parameters = parameters_of(function, takes_context=self._takes_context)
+        # Converts arguments and results to JSON and back, according to the annotations.
         self._types = CallTypes(function, takes_context=self._takes_context, decimals_are_json=True)
         if app.config.middleware:
             self._parameters = self._parameters.behind_middleware()
@@ -128,6 +132,7 @@ class AppTask(Schedulable, Generic[P, R]):
     def __repr__(self) -> str:
         return f"<AppTask {self.name}@{self.version}, queue {self.queue}>"
 
+    # A type checker sees `DelayMethod` instead of the methods, so that it checks the arguments against the function.
     if TYPE_CHECKING:
         delay: DelayMethod[Callable[P, object], TaskHandle[R]]
         adelay: DelayMethod[Callable[P, object], Coroutine[Any, Any, TaskHandle[R]]]
@@ -186,19 +191,14 @@ class AppTask(Schedulable, Generic[P, R]):
                 args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options
             )
             key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
+            # After a key conflict, `send` looks for the same call from before a deploy or an upgrade. It must then know
+            # which options this call has chosen, because a deploy may have changed only the others.
             given = {"priority": priority, "queue": queue, **options}
             overridden = [name for name, value in given.items() if value is not None]
-            # After a key conflict, `send` uses `definition` and `legacy_form` to recognize the same call from before a
-            # deploy or an upgrade. `cleared_by` returns the options that this call turns off with None.
-            definition = Definition(self.options.aliases or (), [*overridden, *cleared_by(options)])
-            handle = send(
-                self.app,
-                key,
-                task,
-                definition=definition,
-                legacy_form=lambda: replace(task, payload=unmarked(task.payload)),
-            )
-        handle._restore = self._restored_result
+            turned_off = cleared_by(options)  # such as `debounce=None`
+            definition = Definition(self.options.aliases or (), [*overridden, *turned_off])
+            handle = send(self.app, key, task, definition=definition, legacy_form=partial(_legacy_form, task))
+        handle._restore = self._restored_result  # `handle.get()` converts the result with this.
         return handle
 
     async def aapply_async(
@@ -224,7 +224,7 @@ class AppTask(Schedulable, Generic[P, R]):
                 self.app,
                 submissions,
                 definition=Definition(self.options.aliases or ()),
-                legacy_form=lambda task: replace(task, payload=unmarked(task.payload)),
+                legacy_form=_legacy_form,
             )
         for handle in handles:
             handle._restore = self._restored_result
@@ -241,6 +241,7 @@ class AppTask(Schedulable, Generic[P, R]):
         except TypeError as error:
             raise ConfigError(f"the arguments of the schedule {schedule.name!r} do not fit: {error}") from None
 
+    # `Schedulable` provides `set_schedule` and its relatives, and they call the next two methods.
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
         change_schedule(self, name, schedule)
 
@@ -278,8 +279,8 @@ class AppTask(Schedulable, Generic[P, R]):
 
     def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
         """Return the task's options, with those that the call sets replaced, and those that it turns off removed."""
-        own = TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue"))
-        return own.over(self.options).without(cleared_by(given))
+        call_options = TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue"))
+        return call_options.over(self.options).without(cleared_by(given))
 
     def _default_priority(self, queue: str) -> int | None:
         """The priority of a call that sets none: the task's, or else the queue's, or else the App's."""
@@ -290,12 +291,14 @@ class AppTask(Schedulable, Generic[P, R]):
 
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the payload for these arguments. Raises TypeError if the function does not accept them."""
-        # These types are iterable, but would not give the arguments that the caller meant. An empty one does no harm.
+        # These types are iterable, but not as the caller meant: `args="abc"` would give three arguments. An empty value
+        # of such a type is accepted.
         is_misread = isinstance(args, str | bytes | Mapping | Iterator) and list(args)
         if is_misread or not isinstance(args, Iterable):
             raise TypeError(f"{self.name}: args must be a list or a tuple, not {type(args).__name__}")
         self._check_arguments(args, kwargs or {})
-        return {name: marked(member) for name, member in self._types.payload(list(args), kwargs or {}).items()}
+        payload = self._types.payload(list(args), kwargs or {})
+        return {name: marked(member) for name, member in payload.items()}
 
     def _check_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError unless the function accepts the arguments, including any that its decorators supply."""
@@ -330,7 +333,10 @@ class AppTask(Schedulable, Generic[P, R]):
         return self.options.load_reconcile(self.function, takes_context=self._takes_context)
 
     def _reconciler(self) -> execution.HandlerFunction | None:
-        """Wrap the reconcile function, if any, so that it gets the same arguments and middleware as the task."""
+        """Wrap the reconcile function, if any, so that it gets the same arguments and middleware as the task.
+
+        A worker calls that function after a crash, to find out whether the interrupted attempt took effect.
+        """
         if (reconcile := self.load_reconcile()) is None:
             return None
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
@@ -355,9 +361,12 @@ class AppTask(Schedulable, Generic[P, R]):
             return await arun_or_wait(ctx, self.options, partial(run_coroutine, ctx, payload))
 
         if database := self.options.atomic:  # True for the default database, or the alias of another.
-            return lambda ctx, payload: run_atomic_task(
-                ctx, database, partial(run, ctx, payload), may_repeat=partial(may_repeat_atomic, ctx, self.options)
-            )
+
+            def run_atomically(ctx: Context, payload: Any) -> Any:
+                may_repeat = partial(may_repeat_atomic, ctx, self.options)  # asked if an outage interrupts the task
+                return run_atomic_task(ctx, database, partial(run, ctx, payload), may_repeat=may_repeat)
+
+            return run_atomically
         if inspect.iscoroutinefunction(self.function):
             return run_coroutine_or_wait
         return lambda ctx, payload: run_or_wait(ctx, self.options, partial(run, ctx, payload))
@@ -398,7 +407,16 @@ class AppTask(Schedulable, Generic[P, R]):
 
     def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Restore the tuples and enum members that were sent as JSON."""
-        return self._types.each(lambda value, name, _: restored(value, self._annotations.get(name)), args, kwargs)
+
+        def restore(value: Any, parameter_name: str, _place: str) -> Any:
+            return restored(value, self._annotations.get(parameter_name))
+
+        return self._types.each(restore, args, kwargs)
+
+
+def _legacy_form(task: SubmitTask) -> SubmitTask:
+    """Return the submission as earlier releases sent it, which was without marks on its Decimals."""
+    return replace(task, payload=unmarked(task.payload))
 
 
 def _refuse_django_options(options: TaskOptions) -> None:
@@ -414,7 +432,10 @@ def _refuse_django_options(options: TaskOptions) -> None:
 
 
 def _load_handler(module: str, name: str, version: str) -> Callable[[Context, Any], Any]:
-    """In a child process, find a task through the tasks and Apps that its function's module defines or imports."""
+    """Return a task's handler in a child process, which knows only the module of the task's function.
+
+    The task need not be a global of that module. So this searches every App that a global is, or belongs to.
+    """
     for value in list(vars(import_module(module)).values()):
         app = value.app if isinstance(value, AppTask) else value
         # `app` may be any global of the module. An App has the dict `tasks`, whose keys are `name@version`.

@@ -1,10 +1,11 @@
-"""Reads JSON from options and files: the API's own objects, which may name a queue instead of giving its id.
+"""Reads tasks, batches and plans (schedules) from JSON files. Invalid input is a usage error (`BadParameter`).
 
-Invalid input is a usage error (`BadParameter`).
+The files hold the API's own objects, except that a task may name its queue instead of giving the ID. A task together
+with its key, `{"idempotency_key": …, "task": …}`, is called an *item*.
 
-Most documents are parsed twice. The *plain* form has Python's numbers and is validated. The *literal* form keeps each
-number as it was written, and supplies the payload. An *item* is `{"idempotency_key": …, "task": …}`, and a *plan* is
-the API's word for a schedule.
+A payload's numbers must be sent exactly as they were written, but validation needs Python's numbers. So most documents
+are parsed twice. The *plain* form is validated, and the *literal* form, which keeps numbers as text, supplies the
+payload.
 """
 
 import sys
@@ -53,13 +54,21 @@ def read_batch_file(path: Path) -> list[BatchItem]:
     """Read the items of a batch from `{"items": […]}`, from just the list, or from one item on each line."""
     text, name = _read_text(path), _name(path)
     lines = [(number, line) for number, line in enumerate(text.split("\n"), 1) if line.lstrip(BOM).strip()]
-    if lines and _is_item(lines[0][1]):
-        items = []
-        for number, line in lines:
-            place = f"{name}, line {number}"
-            plain, literal = _parse_twice(line, place, number)
-            items.append(_item(plain, literal, f"{place}: "))
-        return items
+    if lines:
+        _, first_line = lines[0]
+        if _is_item(first_line):
+            return [_item_on_line(line, number, name) for number, line in lines]
+    return _items_in_document(text, name)
+
+
+def _item_on_line(line: str, number: int, file_name: str) -> BatchItem:
+    place = f"{file_name}, line {number}"
+    plain, literal = _parse_twice(line, place, first_line=number)
+    return _item(plain, literal, f"{place}: ")
+
+
+def _items_in_document(text: str, name: str) -> list[BatchItem]:
+    """Read the items of a batch file that is one JSON document. `name` names the file in messages."""
     plain, literal = _parse_twice(text, name)
     if isinstance(plain, dict):
         if plain.keys() & _ITEM_MEMBERS:  # PowerShell's ConvertTo-Json writes a list of one item as that item
@@ -74,9 +83,9 @@ def read_batch_file(path: Path) -> list[BatchItem]:
 
 def read_plan_file(path: Path) -> Any:
     """A plan's definition. Its task may be written as for `orbit submit`: the queue by name, versions left out."""
-    plain, definition = _parse_twice(_read_text(path), _name(path))
+    plain, literal = _parse_twice(_read_text(path), _name(path))
     _check_object(plain, _name(path))
-    definition = _with_upper_case(definition, "misfire", "overlap")
+    definition = _with_upper_case(literal, "misfire", "overlap")
     if isinstance(definition.get("task"), dict):
         queue = _queue(plain["task"], f"{_name(path)}: task")
         task = {"handler_version": "v1", "payload_version": "v1", **definition["task"]}
@@ -102,10 +111,7 @@ def _read_text(path: Path) -> str:
 
 
 def _parse_twice(text: str, what: str, first_line: int = 1) -> tuple[Any, Any]:
-    """Return the document twice: *plain*, with Python's numbers, and *literal*, with numbers as they were written.
-
-    Validation reads the plain form. The payload is taken from the literal one, so that its numbers are sent unchanged.
-    """
+    """Return the plain and the literal form of a document. Messages call it `what`, and count from `first_line`."""
     plain = parse_json(text, what, numbers=Numbers.EXACT, first_line=first_line)
     return plain, parse_json(text, what)
 

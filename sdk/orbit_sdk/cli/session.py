@@ -56,6 +56,7 @@ class _FirstPageClient(OrbitClient):
     """A client whose lists end after their first page."""
 
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        """Fetch one page. This replaces the method through which all of the client's lists follow their cursors."""
         return iter(self.call(call).items if call else ())
 
 
@@ -92,7 +93,7 @@ class Session:
         names = self._names_in_orbit
         if names is None:
             return name
-        if queue_id not in names:
+        if queue_id not in names:  # A deleted queue is not listed. Its name is fetched, and cached with the others.
             names[queue_id] = self._name_of_deleted_queue(queue_id)
         return names[queue_id]
 

@@ -37,28 +37,43 @@ def continue_command(task: Task, step: str) -> str:
 
 def lost_worker(task: Task) -> str | None:
     """Describes how the task's last attempt was lost, or that it still runs without a lease. None if neither holds."""
-    # The attempts are requested only if the task shows a sign of a loss. `losses` can be 0 in two such cases.
-    # First, a task of a sequence can stay RUNNING after its lease has expired, while its worker still reports it.
-    runs_in_sequence = task.state == "RUNNING" and task.sequence_key is not None
-    # Second, a stopping worker may have given up the attempt, and left the task UNKNOWN or with WORKER_LOST.
-    may_be_drained = task.state == "UNKNOWN" or (task.error is not None and task.error.code == "WORKER_LOST")
-    if not (task.losses or runs_in_sequence or may_be_drained):
+    if not _may_have_lost_attempt(task):  # This saves a request.
         return None
     attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
-    if not attempts or not (attempts[-1].state == "LOST" or attempts[-1].still_running):
+    if not attempts:
         return None
     last = attempts[-1]
     if last.still_running:
         return f"still running: the lease of attempt {last.attempt} expired, but {last.worker_name} still reports it"
-    why = "timed out" if task.error and task.error.code == "ATTEMPT_TIMEOUT" else "worker lost"
-    if last.error is not None and last.error.code == "DRAIN_EXPIRED":
+    if last.state != "LOST":
+        return None
+    return _describe_loss(task, last)
+
+
+def _may_have_lost_attempt(task: Task) -> bool:
+    """Whether the task shows a sign of a lost attempt. In two cases, `task.losses` does not count the attempt."""
+    # A task of a sequence can stay RUNNING after its lease has expired, while its worker still reports it.
+    runs_in_sequence = task.state == "RUNNING" and task.sequence_key is not None
+    # A stopping worker may have given up the attempt, and left the task UNKNOWN or with WORKER_LOST.
+    may_be_drained = task.state == "UNKNOWN" or (task.error is not None and task.error.code == "WORKER_LOST")
+    return bool(task.losses) or runs_in_sequence or may_be_drained
+
+
+def _describe_loss(task: Task, attempt: Attempt) -> str:
+    """Says why an attempt was lost, with its error or with what its worker has reported since."""
+    if attempt.error is not None and attempt.error.code == "DRAIN_EXPIRED":
         why = "worker stopped"
-    if last.error is not None:
-        return f"{why}: attempt {last.attempt} on {last.worker_name}: {last.error.code}: {last.error.message}"
-    loss = f"{why}: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"
-    if last.late_report is None:
+    elif task.error and task.error.code == "ATTEMPT_TIMEOUT":
+        why = "timed out"
+    else:
+        why = "worker lost"
+    number, worker = attempt.attempt, attempt.worker_name
+    if attempt.error is not None:
+        return f"{why}: attempt {number} on {worker}: {attempt.error.code}: {attempt.error.message}"
+    loss = f"{why}: the lease of attempt {number} expired before {worker} reported an outcome"
+    if attempt.late_report is None:
         return loss
-    return f"{loss}. It later reported {last.late_report.outcome}: see orbit --json task attempts {task.task_id}"
+    return f"{loss}. It later reported {attempt.late_report.outcome}: see orbit --json task attempts {task.task_id}"
 
 
 def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:

@@ -93,8 +93,9 @@ def _other_effects(states: list[TaskState] | None, *, children: bool, has_parent
     if children:
         yield "descendants would be canceled too, and are not counted unless they match"
     # The filter also cancels tasks that arrive later from a Django project's outbox. Those have no parent, and are
-    # SCHEDULED or READY on arrival.
-    if not has_parent and (not states or {TaskState.SCHEDULED, TaskState.READY}.intersection(states)):
+    # SCHEDULED or READY on arrival. Without `states`, the filter matches every unfinished state.
+    matches_arriving_state = not states or TaskState.SCHEDULED in states or TaskState.READY in states
+    if matches_arriving_state and not has_parent:
         yield "matching tasks that are still in an outbox would be canceled too, and are not counted"
     if not states or TaskState.RUNNING in states:
         yield "running tasks would be asked to stop, and may still finish"

@@ -53,7 +53,8 @@ def replay(
     """Resubmit a queue's dead letters, oldest first, but children before their parent. Each is replayed only once."""
     if queue is None:
         raise BadParameter("--queue is required")
-    if all_ == (limit is not None):
+    has_limit = limit is not None
+    if all_ == has_limit:
         raise BadParameter("pass exactly one of --all and --limit")
     if all_ and key is not None:
         raise BadParameter("--key requires --limit and cannot be used with --all")
@@ -88,10 +89,10 @@ def _replay_all(queue: str, options: dict[str, Any]) -> tuple[Sequence[BatchItem
             result = session.client.replay_tasks(_new_key(), queue, limit=REPLAY_BATCH_SIZE, **options)
             # A refused task is selected again in the next batch; only its last result counts.
             batch_task_ids = {item.source_task_id for item in result.items}
-            items = [item for item in items if item.source_task_id not in batch_task_ids] + list(result.items)
-            json_items = [
-                item for item in json_items if item["source_task_id"] not in batch_task_ids
-            ] + session.last_data["items"]
+            items = [item for item in items if item.source_task_id not in batch_task_ids]
+            items += result.items
+            json_items = [item for item in json_items if item["source_task_id"] not in batch_task_ids]
+            json_items += session.last_data["items"]
             accepted = len(result.with_status(BatchStatus.ACCEPTED))
             progress.update(bar, advance=accepted, description=f"replaying: {len(items)} seen")
             if len(result.items) < REPLAY_BATCH_SIZE or accepted == 0:

@@ -91,9 +91,9 @@ def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
     state, which makes the server count no finished tasks.
     """
     if not session.json:
-        shown = TaskState.READY if by_priority else TaskState.FAILED
+        counted_state = TaskState.READY if by_priority else TaskState.FAILED
         with suppress(InvalidArgument):  # A server before 1.10.0 can only count them all.
-            return session.client.queue_stats(queue.queue_id, states=[shown])
+            return session.client.queue_stats(queue.queue_id, states=[counted_state])
     return session.client.queue_stats(queue.queue_id)
 
 
@@ -130,7 +130,7 @@ def list_(limit: Limit = 200, cursor: Cursor = None) -> None:
         (
             queue.name,
             queue.queue_id,
-            "yes" if queue.paused else "no" + queue_keys.hold_note(queue),
+            "yes" if queue.paused else f"no{queue_keys.hold_note(queue)}",  # A hold makes no difference during a pause.
             queue.max_unfinished,
             queue.max_running,
             queue.weight,

@@ -136,13 +136,16 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
         return
     yield Finding("node", f"{credentials.url} is ready")
     if "date" in response.headers:
-        skew = abs((datetime.now(UTC) - parsedate_to_datetime(response.headers["date"])).total_seconds())
-        fix = (
-            "synchronize this machine's clock with NTP, or deadlines will appear wrong"
-            if skew > SKEW_SECONDS_MAX
-            else ""
-        )
-        yield Finding("clock", f"{skew:.0f} s from the node's", fix)
+        yield _clock(response.headers["date"])
+
+
+def _clock(date_header: str) -> Finding:
+    """Compare this machine's clock with the time in the server's response."""
+    skew = abs((datetime.now(UTC) - parsedate_to_datetime(date_header)).total_seconds())
+    found = f"{skew:.0f} s from the node's"
+    if skew > SKEW_SECONDS_MAX:
+        return Finding("clock", found, "synchronize this machine's clock with NTP, or deadlines will appear wrong")
+    return Finding("clock", found)
 
 
 def _workers(credentials: Credentials) -> Iterator[Finding]:
@@ -154,7 +157,8 @@ def _workers(credentials: Credentials) -> Iterator[Finding]:
         # An address that accepts workers knows this path, so it answers a plain GET with something other than 404.
         if _get(credentials, "/v1/workers/connect").status_code != httpx2.codes.NOT_FOUND:
             return
-        roles = _get(credentials, "/readyz?roles").json().get("roles")  # Servers before 1.8.0 list none.
+        # These are the roles of all running servers together. A server before 1.8.0 does not list them.
+        roles = _get(credentials, "/readyz?roles").json().get("roles")
     # A proxy may drop the request for the workers' path, or answer /readyz itself with something that is not JSON.
     except (httpx2.HTTPError, ValueError) as error:
         yield Finding("workers", f"not checked: {error}")

@@ -61,8 +61,12 @@ def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
 
 
 def _task_text(task: Task, *, with_history: bool = False) -> str:
-    """The task of the last response as lines of `name: value`. `with_history` can make further requests."""
-    as_sent = session.last_data["task"]  # numbers keep their full precision
+    """Format the task as lines of `name: value`, and leave out the values that are None.
+
+    `task` must come from the client's last response. `with_history` makes further requests, to explain why the task is
+    UNKNOWN or canceled.
+    """
+    as_sent = session.last_data["task"]  # the same task as JSON, in which numbers keep their full precision
     error = as_sent.get("error") or {}
     cause = error.get("cause") or {}
     explain_unknown = with_history and task.state is TaskState.UNKNOWN
@@ -255,6 +259,7 @@ def attempts(task_id: TaskId) -> None:
 
 
 def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
+    """Return the attempt's cells. `timeout` describes the timeout that ended it, and is shown if it has no error."""
     late = attempt.late_report  # what the worker reported after the attempt had already ended
     state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
     # An attempt ends as WAITING when its task pauses. If it also has an error, the pause is for a retry.
@@ -274,6 +279,7 @@ def tree(task_id: TaskId) -> None:
     """Show a task and its descendants."""
 
     def subtree(task: TaskSummary) -> dict[str, Any]:
+        # The list has the newest child first, and the tree has the oldest first.
         children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=_PAGE_SIZE))
         return {"task": task.raw, "children": [subtree(child) for child in reversed(children)]}
 
@@ -304,24 +310,27 @@ def logs(
 ) -> None:
     """Show a task's log."""
     client = session.client
-    shown = 0  # lines that were printed, or that the server had already dropped
+    shown_count = 0  # lines that were printed, or that the server had already dropped
     polled_after_end = False
     task = client.get_task(task_id)
     while True:
-        found = client.task_logs(task_id)
+        attempt_logs = client.task_logs(task_id)
         if session.json:
             session.show_json()
             return
-        # Each request returns the whole log so far, so only the lines beyond `shown` are printed.
-        lines = [line for log in found for line in log.text.split("\n")[:-1]]
-        written = len(lines) + sum(log.dropped_lines for log in found)
-        new_count = written - shown
+        # Each request returns the whole log so far, except for the oldest lines, which the server drops from a long
+        # log. The new lines are therefore counted from the end.
+        lines = [line for log in attempt_logs for line in log.text.split("\n")[:-1]]
+        written_count = len(lines) + sum(log.dropped_lines for log in attempt_logs)
+        new_count = written_count - shown_count
         if new_count > 0:
             for line in lines[-new_count:]:
                 session.line(line.removesuffix("\r"))
-        if not follow or (polled_after_end and written <= shown):
+        # The last lines can arrive after the outcome. So the log is read again until a read finds nothing new.
+        is_complete = polled_after_end and written_count <= shown_count
+        if not follow or is_complete:
             return
-        shown = max(shown, written)
+        shown_count = max(shown_count, written_count)
         if task.ended:
             polled_after_end = True
             time.sleep(LAST_LINES_SECONDS)
@@ -374,7 +383,7 @@ def signal(
     try:
         task = session.client.signal_task(signal_key(task_id, name) if key is None else key, task_id, name, value)
     except IdempotencyConflict:
-        if key is None:
+        if key is None:  # The derived key conflicts only if this signal was sent before with another payload.
             raise already_signaled(name) from None
         raise
     session.show(f"sent signal {name} to {task.task_id}")

@@ -61,25 +61,18 @@ def reconcile_all(
     if not (yes or dry_run or sys.stdin.isatty()):
         raise BadParameter("pass --yes to resolve without confirmation, or --dry-run to see the selection")
     tasks, left_out = _select(_matching(*filters), task_ids or (), include_automatic=automatic)
-    if not (tasks or left_out) and has_filter:
-        _explain_no_match()
-        # A program that reads the JSON still gets a document of the usual shape.
-        if session.json and dry_run:
-            _show_groups(())
-        elif session.json:
-            _show_result((), ())
+    if has_filter and not tasks and not left_out:
+        _report_no_match(dry_run=dry_run)
         raise Exit(ExitCode.REFUSED)
-    open_steps = sum(task.has_open_step for task in tasks)
-    if open_steps:
-        effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
-        session.warn(f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}")
-    if dry_run or (tasks and not yes):
+    _warn_of_open_steps(tasks, decision)
+    needs_confirmation = bool(tasks) and not yes
+    if dry_run or needs_confirmation:
         for task in left_out:
             session.warn(f"{task.task_id} would be skipped: {task.message}")
     if dry_run:
         _show_groups(tasks)
         return
-    if tasks and not yes:
+    if needs_confirmation:
         _confirm(tasks, decision)
     result = _reconcile(tasks, decision, reason)
     skipped = [*left_out, *result.skipped]
@@ -97,11 +90,25 @@ def _matching(incident: str | None, handler: str | None, queue: str | None, tag:
     )
 
 
-def _explain_no_match() -> None:
+def _report_no_match(*, dry_run: bool) -> None:
+    """Warn that the filters match nothing, and name the handlers that do have UNKNOWN tasks."""
     counts = Counter(task.handler for task in _matching(incident=None, handler=None, queue=None, tag=None))
     handlers = ", ".join(f"{handler} ({count})" for handler, count in sorted(counts.items()))
     others = f"Handlers with UNKNOWN tasks: {handlers}. `{session.program} task unknown` lists their incidents."
     session.warn(f"nothing matched the filters. {others if counts else 'There are no UNKNOWN tasks.'}")
+    # A program that reads the JSON still gets a document of the usual shape.
+    if session.json and dry_run:
+        _show_groups(())
+    elif session.json:
+        _show_result((), ())
+
+
+def _warn_of_open_steps(tasks: Sequence[UnknownTask], decision: Decision) -> None:
+    """Say what the decision means for the tasks that have an open step, if there are any."""
+    open_steps = sum(task.has_open_step for task in tasks)
+    if open_steps:
+        effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
+        session.warn(f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}")
 
 
 def _select(
@@ -110,7 +117,8 @@ def _select(
     """Return the tasks to resolve, and those that are left out. Without `task_ids`, consider all of `matching`."""
     by_id = {task.task_id: task for task in matching}
     selected, left_out = [], []
-    for task_id in dict.fromkeys(map(normalized_id, task_ids or by_id)):
+    wanted_ids = task_ids or list(by_id)
+    for task_id in dict.fromkeys(map(normalized_id, wanted_ids)):  # in order, and without duplicates
         if (task := by_id.get(task_id)) is None:
             left_out.append(SkippedTask(task_id, "NOT_FOUND", "no matching UNKNOWN task has this ID"))
         elif task.needs_operator or include_automatic:

@@ -1,12 +1,18 @@
 """`orbit worker`: run a worker from the command line.
 
-The command can start copies of itself, so one function serves four kinds of process: the parent of `--reload`, a
-supervisor (for options such as `--processes`), a child of that supervisor, and a worker that runs alone.
+The command can start copies of itself with the same arguments, so `worker` first finds out which role its process has:
+
+- With `--reload`, the first process only watches files, and restarts a copy that takes one of the other roles.
+- With an option such as `--processes`, the process is a *supervisor*, and its children run the tasks.
+- A supervisor's child runs the worker, and reports to the supervisor.
+- Otherwise, the process runs the worker alone.
+
+With `--burst`, a background job asks Orbit whether any work is left, and drains the worker or the supervisor if not.
 """
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -61,10 +67,7 @@ def worker(
     if burst and reload:
         raise BadParameter("--burst cannot be combined with --reload")
     options = ProcessOptions(processes, max_tasks, max_memory)
-    # The command line that starts another copy of this process.
-    command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
-    if session.project is not None:
-        command = list(session.project.command_line())
+    command = _command_for_copies()
     if reload and RELOADED not in os.environ:
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     # In a child of --reload, this starts a thread that drains the worker if the parent dies.
@@ -72,14 +75,14 @@ def worker(
     supervised = SupervisedProcess.attach(options)  # None unless a supervisor has started this process
     if supervised is not None:
         supervised.watch_supervisor()  # Its thread stops this process when the supervisor says so.
+
     if session.json:
         use_json_output()
-    found = load_worker_target(target)
+    loaded = load_worker_target(target)
     set_up_logging(as_json=session.json)
-    app = found if isinstance(found, App) else None
-    # After this block, `found` is always a Worker.
-    if isinstance(found, App):
-        found = found.worker(
+    app = loaded if isinstance(loaded, App) else None
+    if isinstance(loaded, App):
+        task_worker = loaded.worker(
             queues=list(dict.fromkeys(queue)) if queue else None,
             concurrency=concurrency,
             prefetch=prefetch,
@@ -88,46 +91,76 @@ def worker(
         )
     elif queue or concurrency or prefetch or normal_reserved_slots or name:
         raise BadParameter(f"{target} is a Worker: set its options where it is created")
+    else:
+        task_worker = loaded
+
     unfinished = 0  # the number of attempts that the drain has left unfinished
-    if supervised is not None:  # This process is a supervisor's child.
-        if burst:
-            take_shared_name(found)
-        unfinished = supervised.run(found, json=session.json)
+    if supervised is not None:
+        unfinished = _run_as_child(supervised, task_worker, burst=burst)
     else:
         with (
             restarting_when_stuck(command),  # It replaces this process if the worker's threads are stuck.
             serving_health(health_addr) as health,
             health.watching(worker=True, relay=False),  # Readiness depends on the worker alone.
-            _burst_of(found, app, health) if burst else nullcontext() as burst_run,
+            _burst_of(task_worker, app, health) if burst else nullcontext() as burst_run,
         ):
             if options.need_supervisor:
-                log = EventLog(quiet=False, as_json=session.json)
-                supervisor = Supervisor(command, options.processes or 1, log, found, health.record_beat)
-                if burst_run is not None:
-                    # The children take this name with `take_shared_name`, so that Orbit can tell which running tasks
-                    # belong to this command.
-                    share_name(found)
-                    found.background.append(partial(burst_run.run, drain=supervisor.drain))
-                # The worker's background jobs run here in the supervisor, and its tasks run in the children.
-                with in_background(
-                    *found.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=supervisor.drain
-                ):
-                    supervisor.run()
+                _run_as_supervisor(task_worker, command, options.processes or 1, health, burst_run)
             else:
-                found.on_beat = health.record_beat
-                if burst_run is not None:
-                    found.background.append(partial(burst_run.run, drain=found.drain))
-                unfinished = run_unsupervised(
-                    found, json=session.json, is_done=lambda: bool(burst_run and burst_run.is_done)
-                )
+                unfinished = _run_alone(task_worker, health, burst_run)
     if unfinished:
-        raise Exit(ExitCode.REFUSED)
+        raise Exit(ExitCode.REFUSED)  # 1, which is also the code for work that did not succeed
+
+
+def _command_for_copies() -> list[str]:
+    """Return the command line that starts another copy of this process."""
+    if session.project is not None:  # The command runs as `manage.py orbit_cli`, and the copy needs the project too.
+        return list(session.project.command_line())
+    return [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
+
+
+def _run_alone(task_worker: Worker, health: Health, burst_run: Burst | None) -> int:
+    """Run the worker in this process, and return the number of attempts left unfinished."""
+    task_worker.on_beat = health.record_beat
+    if burst_run is not None:
+        task_worker.background.append(partial(burst_run.run, drain=task_worker.drain))
+
+    def has_burst_ended() -> bool:
+        return burst_run is not None and burst_run.is_done
+
+    return run_unsupervised(task_worker, json=session.json, is_done=has_burst_ended)
+
+
+def _run_as_supervisor(
+    task_worker: Worker, command: list[str], processes: int, health: Health, burst_run: Burst | None
+) -> None:
+    """Start the children with `command`, and supervise them. Only the worker's background jobs run in this process."""
+    log = EventLog(quiet=False, as_json=session.json)
+    supervisor = Supervisor(command, processes, log, task_worker, health.record_beat)
+    if burst_run is not None:
+        # The burst must not end while a child runs a task. Orbit recognizes those tasks by the worker's name, so all
+        # children must use the name that the supervisor asks about.
+        share_name(task_worker)
+        task_worker.background.append(partial(burst_run.run, drain=supervisor.drain))
+    with in_background(*task_worker.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=supervisor.drain):
+        supervisor.run()
+
+
+def _run_as_child(supervised: SupervisedProcess, task_worker: Worker, *, burst: bool) -> int:
+    """Run the worker for a supervisor, and return the number of attempts left unfinished."""
+    if burst:
+        take_shared_name(task_worker)  # the name that the supervisor has passed with `share_name`
+    return supervised.run(task_worker, json=session.json)
 
 
 @contextmanager
-def _burst_of(worker: Worker, app: App | None, health: Health) -> Iterator[Burst]:
-    """Yield the object that ends a `--burst` run when no work is left."""
-    with OrbitClient.from_credentials(worker.credentials) as client:
-        # Before the run ends, submit the `on_settled` tasks that the worker's background job has not got to yet.
-        chores = [] if app is None else [partial(read_to_end, partial(SettledAppTasks(app).run_once, app.client))]
-        yield Burst(client, worker, health, chores=chores)
+def _burst_of(task_worker: Worker, app: App | None, health: Health) -> Iterator[Burst]:
+    """Yield the object that ends a `--burst` run when no work is left. It runs its `chores` before it does so."""
+    with OrbitClient.from_credentials(task_worker.credentials) as client:
+        chores: list[Callable[[], object]] = []
+        if app is not None:
+            # The background job that submits `on_settled` tasks may lag behind. This chore handles the remaining pages
+            # of the event feed, and submits those tasks.
+            handle_one_page = partial(SettledAppTasks(app).run_once, app.client)
+            chores.append(partial(read_to_end, handle_one_page))
+        yield Burst(client, task_worker, health, chores=chores)

@@ -15,7 +15,11 @@ T = TypeVar("T")
 
 
 async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
-    """Repeat `check` at least once a second while it raises WaitTimeout, and return its result."""
+    """Repeat `check` at least once a second while it raises WaitTimeout, and return its result.
+
+    `seconds` limits the whole wait, and None means no limit. If the server does not answer, the check is retried until
+    that limit, or for `OUTAGE_SECONDS_MAX` if there is none.
+    """
     deadline = math.inf if seconds is None else time.monotonic() + seconds
     # The retry delays since the server stopped answering, or None while it answers.
     outage: RetryBackoff | None = None

@@ -1,6 +1,8 @@
 """Lets the methods of both clients accept the name of a queue that the credentials do not list.
 
-A `Script` is a generator that yields the calls to send, so that either client can run it.
+The API takes queue IDs, and the credentials map names to IDs. For any other name, they raise UnknownQueue. The client
+then lists the queues, adds their names to its credentials, and tries again. The listing is a `Script`: a generator that
+yields the calls to send, so that either client can run it.
 """
 
 from collections.abc import Callable
@@ -33,7 +35,8 @@ def looks_up_queues(method: F) -> F:
         except UnknownQueue as unknown:
             lookup = fetch_queue_names(self, unknown)
         # `lookup` has not started yet. The client runs it and then calls the method again, blocking or async.
-        return self._drive_then(lookup, partial(after_lookup, partial(method, self, *args, **kwargs)))
+        repeat_method = partial(method, self, *args, **kwargs)
+        return self._drive_then(lookup, lambda: after_lookup(repeat_method))
 
     return cast(F, with_lookup)
 
@@ -41,11 +44,13 @@ def looks_up_queues(method: F) -> F:
 def fetch_queue_names(
     client: BaseClient[Any], unknown: UnknownQueue, retries: RetryBackoff | None = None
 ) -> Script[None]:
-    """Add the names of all visible queues to the client's credentials. Raises InvalidRequest without `queues:read`."""
+    """Add the names of all visible queues to the client's credentials. Raises InvalidRequest without `queues:read`.
+
+    With `retries`, each request is repeated while its outcome is unknown, for the time that `retries` has left.
+    """
     call: Call[Page[Queue]] | None = page("/v1/queues", Queue, PAGE_LIMIT_MAX)
     while call is not None:
         try:
-            # `until_known` repeats the call while its outcome is unknown, for the given number of seconds.
             script = _once(call) if retries is None else until_known(call, retries.seconds_left)
             found: Page[Queue] = yield from script
         except PermissionDenied as denied:
@@ -55,7 +60,7 @@ def fetch_queue_names(
 
 
 def after_lookup(function: Callable[[], T]) -> T:
-    """Call the function, and report a name that is still unknown as a plain InvalidRequest."""
+    """Call the function after a lookup. If the name is still unknown, raise an error that causes no further lookup."""
     try:
         return function()
     except UnknownQueue as unknown:

@@ -38,6 +38,7 @@ def make_missing_queues(client: OrbitClient) -> None:
 
     def lookup(name: str) -> dict[str, str]:
         visible = _visible_queues(client)
+        may_list = visible is not None
         found = visible or {}
         if name not in found:
             try:
@@ -45,7 +46,8 @@ def make_missing_queues(client: OrbitClient) -> None:
             except AlreadyExists as exists:  # It is not visible to this credential, or was just created.
                 found[name] = str(exists.detail("queue_id"))
             except PermissionDenied:
-                if visible is None:
+                # If the credential may list the queues, the name is simply unknown. Otherwise, it may well exist.
+                if not may_list:
                     raise LookupDenied(name) from None
         return found
 

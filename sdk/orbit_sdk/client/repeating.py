@@ -101,7 +101,7 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
     """
     slot_waits.warn_if_in_task(timeout)  # A task that waits here keeps its worker slot.
     deadline = math.inf if timeout is None else time.monotonic() + timeout
-    revision: str | None = None
+    revision: str | None = None  # the latest that this wait has seen
     backoff: RetryBackoff | None = None  # None while the server answers
     while True:
         requested_at = time.monotonic()
@@ -111,8 +111,10 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
             seconds_left = max(0.0, deadline - requested_at)
             wait_ms = int(min(WAIT_MS_MAX, seconds_left * 1000))
         call = poll(task_id, wait_ms=wait_ms, revision=revision)
-        if timeout:  # A timeout of 0 asks for one ordinary request.
-            # The transport adds a long poll's wait to `seconds_max`, so that limit covers only the time after it.
+        # Keep a server that hangs from holding the request far beyond the deadline. A timeout of 0 asks for one
+        # ordinary request, which gets the client's usual time limit.
+        if timeout is not None and timeout != 0:
+            # `seconds_max` limits the time after a long poll's wait, because the transport adds the wait to it.
             seconds_after_wait = deadline - requested_at - call.request.wait_seconds
             call = replace(call, seconds_max=max(OVERRUN_SECONDS_MAX, seconds_after_wait))
         try:
@@ -129,7 +131,7 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
         if now >= deadline:
             raise wait_timeout(task_id, task, timeout or 0.0)
         pause = 0.0
-        if task.revision == revision:
+        if task.revision == revision:  # A server that answers without waiting must not be polled in a tight loop.
             pause = max(0.0, POLL_SECONDS_MIN - (now - requested_at))
         yield pause
         revision = task.revision

@@ -1,7 +1,9 @@
 """Decides whether a client repeats a request that a server's restart has interrupted.
 
-A restart shows as a broken connection or a status 502 to 504. A request is *safe* if sending it twice does no harm. "In
-a task" means that a worker's attempt makes the request, which can afford to wait longer than a web request.
+A restart shows as a broken connection or a status 502 to 504. The client creates a `RestartRetries` for each call, and
+asks its `delay_after` after each error. Only a *safe* request is repeated: one that does no harm if it is sent twice.
+
+A request that a running task makes is retried for longer than others, because no user is waiting for it.
 """
 
 import math
@@ -39,17 +41,18 @@ _outages: dict[str, _Outage] = {}
 
 
 class RestartRetries:
-    """The retries of one call. A call with `seconds_max` has none, because its caller keeps a deadline.
+    """Decides on the retries of one call.
 
-    Outside a task, the time for retries counts from the beginning of the outage. A long outage therefore holds up
-    only the first requests, and not every worker of a web server.
+    Outside a task, the time for retries counts from the beginning of the outage, and not from the call's start.
+    Otherwise, every web request during a long outage would hang for `RETRY_SECONDS`, and soon all of a web server's
+    threads would be waiting.
     """
 
     def __init__(self, call: Call[Any], url: str, timeout: float, was_closed: Callable[[], bool]) -> None:
         self._call = call
         self._url = url
         self._timeout = timeout
-        self.was_closed = was_closed
+        self.was_closed = was_closed  # tells whether the client has been closed since the call began
         self._began_at = time.monotonic()
         self._backoff: RetryBackoff | None = None
 
@@ -64,13 +67,21 @@ class RestartRetries:
             if isinstance(error, ApiError):
                 self.record_answer()
             raise error
-        is_wanted = _is_enabled.get() and self._call.seconds_max == math.inf and not self.was_closed()
-        if not (is_wanted and _is_safe(self._call.request)):
+        if not self._may_retry():
             raise error
         outage = self._record_failure()
         if self._backoff is None:
             self._backoff = RetryBackoff(self._seconds_for_retries(outage))
         return self._backoff.delay_after(error)
+
+    def _may_retry(self) -> bool:
+        """Whether this call may be repeated at all."""
+        if not _is_enabled.get():  # The caller is inside `without_retries`.
+            return False
+        caller_has_deadline = self._call.seconds_max != math.inf  # Retries here could overrun it.
+        if caller_has_deadline or self.was_closed():
+            return False
+        return _is_safe(self._call.request)
 
     def _record_failure(self) -> _Outage:
         """Extend the server's current outage, or begin a new one, and return it."""
@@ -117,5 +128,6 @@ def _suggests_restart(error: OrbitError) -> bool:
     if isinstance(error, Unavailable | UnverifiableResponse):
         return error.status in (502, 503, 504)
     if isinstance(error.__cause__, httpx2.ConnectError):
-        return slot_waits.is_in_task()  # A web request or a command must not hang while Orbit is down.
+        # Orbit may be down for a long time. A task can wait for it, but a web request or a command must not hang.
+        return slot_waits.is_in_task()
     return isinstance(error.__cause__, httpx2.NetworkError | httpx2.RemoteProtocolError)

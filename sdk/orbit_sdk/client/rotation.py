@@ -42,13 +42,18 @@ class TokenRotation:
         return OutgoingRequest(request, token, time.monotonic())
 
     def retry(self, refused: OutgoingRequest, fresh: Credentials) -> Request | None:
-        """Switch to the token of `fresh` and return the request to send. None if there is no new token to try."""
+        """Switch to the token of `fresh` and return the request to send. None if there is no new token to try.
+
+        The client calls this after a refusal, with the credentials that it has just read again.
+        """
+        if fresh.path is None:  # They do not come from a file, so they cannot have a new token.
+            return None
         # This compares with the refused token and not the current one: another thread may have switched already.
-        # Credentials without a `path` do not come from a file, so they cannot have a new token.
-        if fresh.path is None or fresh.token == refused.token:
+        if fresh.token == refused.token:
             return None
         self._current = fresh.token
-        return replace(_after_waiting(refused.request, time.monotonic() - refused.at), token=fresh.token)
+        request = _after_waiting(refused.request, time.monotonic() - refused.at)
+        return replace(request, token=fresh.token)
 
 
 def _after_waiting(request: Request, seconds: float) -> Request:

@@ -61,7 +61,7 @@ class TaskMethods(BlockingBase):
             document,
             verify,
             bytes_max=limits.BATCH_BODY_BYTES_MAX,
-            envelope_levels=limits.BATCH_ENVELOPE_LEVELS,
+            envelope_levels=limits.BATCH_ENVELOPE_LEVELS,  # A batch nests each payload more deeply.
             item_traceparents=traces,
         )
         # These headers say when the items were enqueued, if they have such a time.

@@ -40,7 +40,10 @@ class OrbitCeleryConfig(AppConfig):
         register(checks.check_libraries, Tags.compatibility)
 
     def orbit_library(self, alias: str) -> "TaskLibrary | None":
-        """Return the Celery tasks for the worker of the backend `alias`, or None if another backend carries them."""
+        """Return the Celery tasks for the worker of the backend `alias`, or None if another backend carries them.
+
+        When the worker starts, it calls this method of every installed app that has one.
+        """
         from orbit_sdk.contrib.celery.project import orbit_backend
         from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 

@@ -45,11 +45,14 @@ def _tick_when_available(tick: Callable[[], object]) -> object:
 
 
 def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
-    """Call `write` as `reconnecting` does. During a tick of beat, also wait out an outage and try again.
+    """Call `write`, which stores a message in the outbox. `sending.py` sends every message through this function.
 
-    Later tries call `repeat`, which must allow for an earlier try that has committed.
+    If the connection turns out to be lost, `reconnecting` tries once more on a new one. During a tick of beat, this
+    function also waits out an outage and tries again.
+
+    Each further try calls `repeat` instead of `write`. A try that raised may still have committed, so `repeat` must
+    store the message only if it is missing.
     """
-    # `reconnecting` calls `write`, and calls `repeat` once on a new connection if the old one turns out to be lost.
     if not _is_ticking.get():
         return reconnecting(write, repeat)
     for _ in range(REFUSALS_MAX):

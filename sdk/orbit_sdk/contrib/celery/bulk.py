@@ -1,10 +1,10 @@
-"""Changes many `Delivery` rows at once, without deadlocks. Revokes, purges and the follower use it.
+"""Changes many `Delivery` rows at once, without deadlocks, as for a revoke, a purge or a mass cancel.
 
-The project's transactions lock deliveries in any order. A bulk change therefore takes the rows that are free, and then
-waits for each of the others in a transaction of its own. A *reference* is a delivery's primary key.
+The project's transactions lock deliveries in any order. A bulk change that held some rows while it waited for others
+could deadlock with them. So it works in *parts*, each in its own transaction. The first part is all the rows that
+nobody has locked. Each remaining row is then a part by itself, so the change holds no other row while it waits.
 
-The *follower* is the worker's job that compares deliveries with Orbit's tasks. A *part* is the rows that one
-transaction has locked.
+A *reference* is a delivery's primary key.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -18,6 +18,7 @@ from orbit_sdk.contrib.django.outbox import entries
 
 _COLUMNS = ", ".join(f"{Delivery._meta.db_table}.{field.attname}" for field in Delivery._meta.fields)
 
+# Changes the locked rows of one part inside its transaction, and returns the rows to report to the caller.
 Action = Callable[[list[Delivery]], list[Delivery]]
 
 

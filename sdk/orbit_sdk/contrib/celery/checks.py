@@ -109,11 +109,11 @@ def _check_storage() -> Iterator[CheckMessage]:
         orbit_backend()
     except ConfigError as error:
         yield _error("E001", str(error), "Add one, with the BACKEND 'orbit_sdk.contrib.django.OrbitBackend'.")
-    # Aliases are compared by their database's name, because a project may migrate through a second alias.
-    name = connections.settings[entries.database()]["NAME"]
+    # A project may migrate the outbox's database through a second alias, so every alias with the same NAME is checked.
+    outbox_database_name = connections.settings[entries.database()]["NAME"]
     models = list(apps.get_app_config("orbit_celery").get_models())
     for alias, database in connections.settings.items():
-        has_outbox = database["NAME"] == name and router.allow_migrate_model(alias, OutboxEntry)
+        has_outbox = database["NAME"] == outbox_database_name and router.allow_migrate_model(alias, OutboxEntry)
         if has_outbox and not all(router.allow_migrate_model(alias, model) for model in models):
             problem = f"The tables of orbit_celery must be in the outbox's database, {alias!r}."
             yield _error("E003", problem, "Make your routers treat the app label orbit_celery like orbit_outbox.")
@@ -138,6 +138,11 @@ def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
             yield _error("E006", problem, "Use a number of tasks per second, or a string such as '10/m' or '10/h'.")
     yield from _check_unused_options(app, tasks)
     yield from check_packages(app, tasks)
+    yield from _check_task_classes(tasks)
+
+
+def _check_task_classes(tasks: Mapping[str, Task]) -> Iterator[CheckMessage]:
+    """Report the tasks that replace one of the classes of Celery's own worker."""
     for attribute, (code, hint) in _TASK_CLASSES.items():
         # Celery gives the default as an import path, and a task may have either that path or the class itself.
         defaults = (getattr(Task, attribute), symbol_by_name(getattr(Task, attribute)))
@@ -153,12 +158,11 @@ def _check_options(task: Task) -> Iterator[CheckMessage]:
     except ConfigError as error:
         yield _error("E005", str(error))
         return
-    # These calls are made only for the ConfigError that they may raise. The dummy submission tests the retry policy,
-    # and `require_migration` tests that the routers allow the table of completion records.
+    # These calls are made only for the ConfigError that they may raise.
     try:
-        check_submission(SubmitTask("queue", "handler", None, retry=options.retry))
+        check_submission(SubmitTask("queue", "handler", None, retry=options.retry))  # A dummy tests the retry policy.
         options.load_reconcile(task.run, takes_context=False)
-        if options.atomic:
+        if options.atomic:  # The routers must allow the table of completion records in the task's database.
             require_migration(database_of(options.atomic))
     except ConfigError as error:
         yield _error("E005", f"{task.name}: orbit: {error}")
@@ -170,6 +174,7 @@ def _check_unused_options(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Ch
     Celery accepts any keyword in a decorator, and any task name in an annotation.
     """
     for task in tasks.values():
+        # Celery makes each keyword of the decorator an attribute of the task's class. NAMES has Orbit's options.
         for name, value in vars(type(task)).items():
             is_retry_method = name == "retry" and callable(value)
             if name in NAMES and name != "tags" and not is_retry_method:  # Projects have their own uses for `tags`.
@@ -205,8 +210,10 @@ def _check_app(app: Celery) -> Iterator[CheckMessage]:
     if backend.partition("://")[0] == SCHEME:
         yield _unsupported("E010", f"the result_backend {SCHEME}://", f"{BACKEND_ADVICE}.")
     for name, (code, hint) in _NEED_DEFAULT.items():
-        # The installed Celery may lack the setting. An empty value counts as the default.
-        if name in DEFAULTS and (app.conf[name] or DEFAULTS[name]) != DEFAULTS[name]:
+        if name not in DEFAULTS:  # The installed Celery lacks the setting.
+            continue
+        value = app.conf[name] or DEFAULTS[name]  # An empty value counts as the default.
+        if value != DEFAULTS[name]:
             yield _unsupported(code, f"Celery's setting {name}", hint)
     for queue in configured_queues(app):
         exchanges = [queue.exchange, *(binding.exchange for binding in queue.bindings)]

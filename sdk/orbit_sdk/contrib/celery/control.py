@@ -53,7 +53,10 @@ class OrbitControl(Control):
         matcher: str | None = None,
         **more: Any,
     ) -> Replies | None:
-        """Carry out a command. With `reply`, return the answers of the selected nodes in Celery's format."""
+        """Carry out a command. With `reply`, return the answers of the selected nodes in Celery's format.
+
+        Celery's own methods, such as `revoke()` and those of `inspect()`, all call this one.
+        """
         arguments = {**(arguments or {}), **more}
         if connection is not None and connection.transport.driver_type != SCHEME:
             raise unsupported("commands on a connection to another broker", "Use a Celery app that has that broker")
@@ -65,7 +68,8 @@ class OrbitControl(Control):
         from orbit_sdk.contrib.celery.reconnection import reconnecting  # It needs Django's apps.
 
         # Use another thread if this one runs an event loop, and try once more if the database connection is lost.
-        answers = outside_event_loop(partial(reconnecting, partial(_execute, self.app, command, arguments)))
+        execute = partial(_execute, self.app, command, arguments)
+        answers = outside_event_loop(partial(reconnecting, execute))
         if not reply:
             return None
         replies = []

@@ -1,12 +1,14 @@
 """Reads `Delivery` rows, and moves them between the stages that `stages.py` defines.
 
-A delivery records what Celery has been told about one message. Each change locks the row or is a guarded update. So of
-several attempts, and the follower (`worker/follower.py`), only one gets to tell Celery the outcome.
+A delivery records what Celery has been told about one message. Its primary key is called its *reference*. Its *stage*
+is finer than the row's `state`, and a *step* is an event that moves it to another stage.
 
-A *stage* is finer than the row's `state`, and a *step* is an event that moves a delivery between stages. The *follower*
-is the worker's job that compares deliveries with Orbit's tasks. A delivery's *reference* is its primary key, and its
-`task_id` is the ID of Orbit's task, or empty until that is known. `has_ended` and `has_succeeded` stay set after a
-replay, so that a chord does not count the task twice and its chain is not sent twice.
+An attempt takes its delivery with `start_first`, or else with `locked` and `start`. It stores the outcome with `end`.
+The other steps serve purges, replays and the *follower* (`worker/follower.py`). That is the worker's job that compares
+deliveries with Orbit's tasks, and so notices lost attempts and cancels.
+
+Several attempts and the follower may compete for one delivery. Each change therefore locks the row or is a guarded
+update, so that only one of them gets to tell Celery the outcome.
 """
 
 import json
@@ -55,10 +57,11 @@ def start_first(ctx: Context, reference: str) -> Delivery | None:
     Return None for any other delivery. The caller then uses `locked` and `start`.
     """
     running = _running(ctx)
-    # The update below does not read the row first, so it may match any of the stages that are stored as WAITING.
-    # `check` raises RuntimeError if the state machine forbids a start from one of them.
+    # Every step is checked against the state machine. Here the row is not read first, so its stage is unknown, and the
+    # step is checked for each stage that is stored as WAITING.
     for source in stages.WAITING:
         stages.check(Step.START, source, stages.stage_in(running))
+    # `task_id` is the ID of Orbit's task. It is empty until an attempt or the follower has stored it.
     as_sent = {"reference": reference, "state": State.WAITING, "task_id": "", "has_ended": False}
     # This updates the row and returns it, but only if it is still as the sender wrote it.
     return statements.claim(running, where=as_sent)
@@ -69,6 +72,7 @@ def start(ctx: Context, delivery: Delivery) -> None:
     if int(ctx.fencing_token) < delivery.fencing_token:
         raise _superseded()
     if stages.allows(Step.START, delivery):
+        # If an earlier run has begun or has returned the message, Celery must see the message as redelivered.
         delivery.is_repeated = stage_of(delivery) in (*stages.STARTED, Stage.REQUEUED)
         _take_step(Step.START, delivery, _running(ctx))
 
@@ -95,6 +99,8 @@ def end(delivery: Delivery, ending: Ending) -> bool:
     if ending.state is State.WAITING:
         fields["starts_at"] = ending.due_at or time.time()
     else:
+        # These flags stay set after a replay, so that a chord does not count the task twice, and so that the rest of
+        # its chain is not sent twice.
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
@@ -157,7 +163,8 @@ def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) ->
     """Write `fields` to the row. Return False if someone else has taken a step since the row was read."""
     _check(step, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
-    # ABANDON changes only `worker`. Comparing that column too lets only one of several followers report the loss.
+    # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every follower,
+    # and each would report the loss.
     if step is Step.ABANDON:
         as_read["worker"] = delivery.worker
     return statements.update(Delivery, fields, where=as_read)
@@ -197,8 +204,8 @@ def _recreate(ctx: Context, reference: str) -> None:
     # A stalled attempt can arrive here after another one has succeeded, and the follower has deleted the row.
     if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:
         raise _superseded()
-    # An outbox entry shows that this project sent the task, and so wrote a delivery. That delivery was deleted after a
-    # success, so the task's chain must not be sent again.
+    # If the outbox has an entry, this project has sent the task, and wrote a delivery at the same time. That delivery
+    # is gone because the task has succeeded once. The rest of its chain was sent then, and must not be sent again.
     has_succeeded = entries.find(reference) is not None
     delivery = Delivery(
         reference=reference,
@@ -218,7 +225,10 @@ def _superseded() -> Fail:
 
 
 def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
-    """Return whether the row has this ending's state, which shows if a commit that raised an error took effect."""
+    """Return whether this attempt's ending is stored in the row.
+
+    A commit can raise an error and still take effect. The caller uses this to find out which happened.
+    """
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
     return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
 
@@ -242,12 +252,17 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
     `payload` is the payload of Orbit's task. The latest retry is preferred, then the message in `payload`, and then the
     copy in the delivery's row.
     """
-    # A call that has joined a unique task is not in that task's payload.
+    # The payload may lack this message. If a call has the unique key of an unfinished task, the call shares that task,
+    # whose payload has the earlier call. A payload can also have been erased, or have been too large to send.
     is_in_payload = reference_in(payload) == delivery.reference and has_message(payload)
-    stored = delivery.retry or None
-    if stored is None and not is_in_payload:
+    stored: str | None  # the message as JSON, if it comes from the row
+    if delivery.retry:
+        stored = delivery.retry
+    elif is_in_payload:
+        stored = None
+    elif delivery.message is not None:
         stored = delivery.message
-    if stored is None and not is_in_payload:
+    else:
         raise Fail("INVALID_PAYLOAD", "the message is neither in the payload nor in this project's database")
     try:
         return Message.of_payload(payload if stored is None else json.loads(stored))

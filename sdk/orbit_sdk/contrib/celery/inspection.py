@@ -3,8 +3,9 @@
 `QUESTIONS`, at the end, has the function for each command. A *node* is Celery's term for the name of a worker, such as
 celery@host. Workers with the same name answer as one node.
 
-A `Worker` row is named `<node>:<pid>`. A delivery's `starts_at` is when it is due while it waits, and when it started
-while it runs. A task's *hooks* are its methods such as `on_success`, and its signals' receivers.
+No worker is asked. Each worker keeps a description of itself in a `Worker` row, named `<node>:<pid>`, and `nodes` reads
+those. The lists of tasks come from the deliveries. For a waiting delivery, `starts_at` is when it is due. For a running
+one, it is when the run began.
 """
 
 import json
@@ -49,7 +50,8 @@ class Node:
     concurrency: int = 0
     processes: list[int] = field(default_factory=list)
     uptime: int = 0
-    # The start time and process ID of each delivery whose hooks are still running, by reference.
+    # A task's *hooks*, such as `on_success` and the receivers of signals, run after its delivery has ended. The task
+    # is still listed as active then. This has the start time and process ID of each, by the delivery's reference.
     in_hooks: dict[str, tuple[float, int]] = field(default_factory=dict)
 
 
@@ -115,9 +117,11 @@ def _running(node: Node) -> QuerySet[Delivery]:
 def _waiting(node: Node) -> QuerySet[Delivery]:
     """Return the waiting deliveries that the node lists.
 
-    They belong to no worker yet, so the first node, by name, that serves a queue lists its tasks.
+    They belong to no worker yet, but each must appear in only one node's answer. So of the nodes that serve a queue,
+    the first by name lists its tasks.
     """
-    queues = node.queues.difference(*(other.queues for other in nodes() if other.name < node.name))
+    earlier_nodes = [other for other in nodes() if other.name < node.name]
+    queues = node.queues.difference(*(other.queues for other in earlier_nodes))
     return deliveries.waiting().filter(queue__in=queues).order_by("starts_at")
 
 
@@ -145,6 +149,7 @@ def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]]:
+    """Describe the node's tasks that have the given Celery IDs. A delivery stores only a digest of that ID."""
     ids = arguments.get("ids") or ()
     if isinstance(ids, str):
         ids = [ids]
@@ -233,7 +238,9 @@ def _masked(value: object) -> object:
     """Return a setting's value with the address of each URL masked. Mask a value of any unknown type as a whole."""
     if isinstance(value, str):
         scheme, separator, address = value.partition("://")
-        return f"{scheme}{separator}{address and _MASK}"
+        if not address:  # There is no address to mask.
+            return f"{scheme}{separator}"
+        return f"{scheme}{separator}{_MASK}"
     if isinstance(value, list | tuple | set):
         return [_masked(item) for item in value]
     if isinstance(value, timedelta):

@@ -51,9 +51,9 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
         load = load or unfinished_rows(tx, namespace_id)
         if not load:  # No storage node is connected.
             return
-        chosen = least_loaded(load)
+        node_id = least_loaded(load)
         row = _WAITING.filter(pk=intent.task_id, storage_node__isnull=True)
-        load[chosen] += row.update(storage_node_id=chosen, updated_at=tx.now_us)  # 0 if it is no longer unassigned
+        load[node_id] += row.update(storage_node_id=node_id, updated_at=tx.now_us)  # 0 if it is no longer unassigned
     crash_points.point("lifecycle.deliver.before_assigned")
 
 

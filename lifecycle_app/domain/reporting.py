@@ -71,7 +71,7 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     # this one waited for the lock on the row, so the missing intents are read again.
     intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
     ids_in_use = _taken_operation_ids(report, intents)
-    moved = ReportedRows()  # collects changes of status and progress, and writes them in bulk at the end
+    progress_changes = ReportedRows()  # collects changes of status and progress, and writes them in bulk at the end
     result = AckResult.IGNORED
     for entry in report.tasks:
         intent, task = intents.get(entry.gid), tasks.get(entry.gid)
@@ -86,7 +86,7 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
             intent = intents[entry.gid] = transitions.adopt(tx, tasks[entry.gid], operation_id=entry.operation_id)
             ids_in_use.add(intent.operation_id)
         if isinstance(decision, Move):
-            moved.move(intent, tasks[entry.gid], *decision)
+            progress_changes.move(intent, tasks[entry.gid], *decision)
         elif decision is DeleteAnswer.CONFIRMED:
             transitions.mark_deleted(
                 tx, intent, AuditContext(SYSTEM, "operation.deleted", data={"storage_node": node.name})
@@ -95,7 +95,7 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
             facts = {"storage_node": node.name, "error": entry.error}
             transitions.add_evidence(tx, intent, evidence.Kind.NODE_ERROR, facts)
             transitions.set_status(tx, intent, tasks[entry.gid], DisplayStatus.DELETE_FAILED, delivery=Delivery.SETTLED)
-    moved.write(tx, node.storage_node_id)
+    progress_changes.write(tx, node.storage_node_id)
     return result
 
 

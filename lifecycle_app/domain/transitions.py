@@ -93,7 +93,7 @@ def reserve(
     if tombstone is None:
         _insert(tx, task, context, state=IntentState.RESERVED, **columns)
         return
-    remembered = {
+    previous_generation = {
         "operation_id": tombstone.operation_id,
         "delete_operation_id": tombstone.delete_operation_id,
         "last_revision": tombstone.last_revision,
@@ -103,7 +103,7 @@ def reserve(
         "submitted_at": tombstone.submitted_at and from_datetime(tombstone.submitted_at),
     }
     reset = {"delete_operation_id": None, "last_revision": 0, "legacy": False, "evidence": None, "submitted_at": None}
-    fresh = {"task_id": task.task_id, "tombstone": json.dumps(remembered), "created_at": task.created_at}
+    fresh = {"task_id": task.task_id, "tombstone": json.dumps(previous_generation), "created_at": task.created_at}
     move(tx, tombstone, IntentState.RESERVED, context, **columns, **reset, **fresh)
 
 
@@ -157,8 +157,8 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     if intent.tombstone is None:
         _require_matched(_as_read(intent).delete()[0])
     else:
-        remembered = json.loads(intent.tombstone)
-        update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **remembered)
+        previous = json.loads(intent.tombstone)
+        update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **previous)
         if is_announced:
             notifications.add(tx, [(intent, IntentState.DELETED)], is_release=True)
 
@@ -283,17 +283,17 @@ def _as_read(intent: OperationIntent) -> QuerySet[OperationIntent]:
     return OperationIntent.objects.filter(pk=intent.pk, operation_id=intent.operation_id, state=intent.state)
 
 
-def _save(tx: Tx, row: OperationIntent | LifecycleTask, as_read: QuerySet[Any], columns: dict[str, Any]) -> None:
-    """Updates the row through the guarded query `as_read`, and then the object. Raises StaleGuard if it misses."""
+def _save(tx: Tx, row: OperationIntent | LifecycleTask, guarded_query: QuerySet[Any], columns: dict[str, Any]) -> None:
+    """Updates the row through the guarded query `guarded_query`, and then the object. Raises StaleGuard if it misses."""
     columns["updated_at"] = to_datetime(tx.now_us)
-    _require_matched(as_read.update(**columns))
+    _require_matched(guarded_query.update(**columns))
     for name, value in columns.items():
         setattr(row, name, value)
 
 
-def _update_all(as_read: QuerySet[Any], keys: list[str], **columns: Any) -> None:
+def _update_all(guarded_query: QuerySet[Any], keys: list[str], **columns: Any) -> None:
     for batch in batches(keys):
-        _require_matched(as_read.filter(pk__in=batch).update(**columns), len(batch))
+        _require_matched(guarded_query.filter(pk__in=batch).update(**columns), len(batch))
 
 
 def _require_matched(matched: int, expected: int = 1) -> None:

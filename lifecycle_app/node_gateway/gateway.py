@@ -118,8 +118,8 @@ class NodeGateway:
 
     def _has_most(self, namespace_id: str | None) -> bool:
         """Whether this namespace, with one more connection, would have at least as many as any other."""
-        nodes = self._by_namespace()
-        return namespace_id is not None and len(nodes[namespace_id]) + 1 >= max(map(len, nodes.values()))
+        groups = self._by_namespace()
+        return namespace_id is not None and len(groups[namespace_id]) + 1 >= max(map(len, groups.values()))
 
     def ended(self, connection: NodeConnection) -> None:
         with self._lock:
@@ -135,10 +135,10 @@ class NodeGateway:
                 _connected, older_connection = older
                 older_connection.close(*REPLACED)
             self._identified[connected.storage_node_id] = connected, connection
-            nodes = list(self._by_namespace().values())
-            if sum(map(len, nodes)) > self.connections_max:
-                most = max(map(len, nodes))
-                newest = [group[-1] for group in nodes if len(group) == most]
+            groups = list(self._by_namespace().values())
+            if sum(map(len, groups)) > self.connections_max:
+                most = max(map(len, groups))
+                newest = [group[-1] for group in groups if len(group) == most]
                 to_close = connection if connection in newest else newest[0]
                 to_close.close(CloseReason.TRY_LATER, TOO_MANY)
 

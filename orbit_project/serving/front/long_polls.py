@@ -83,11 +83,11 @@ class LongPolls:
         Returns False after a change. Returns True after a timeout or a drain: the request's next run is then final.
         Returns None without waiting if the node is draining, `caller` is at its limit, or the time is already up.
         """
-        now = time.monotonic()
+        began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
         # Waiting requests are limited. One caller may have at most three for each unused place, to leave others room.
         has_room = may_take(self._held[caller], server_limits.LONG_POLLS_MAX - self._held.total())
-        if self._is_draining or not has_room or now >= until:
+        if self._is_draining or not has_room or began_at >= until:
             return None
         woken = asyncio.Event()
         self._waiters.setdefault(wait.key, {})[woken] = wait
@@ -98,7 +98,7 @@ class LongPolls:
         try:
             async with asyncio.timeout_at(until):
                 await woken.wait()
-                await asyncio.sleep(now + seconds_min - time.monotonic())
+                await asyncio.sleep(began_at + seconds_min - time.monotonic())
         except TimeoutError:
             return True
         finally:

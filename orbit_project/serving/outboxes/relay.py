@@ -315,7 +315,7 @@ class Outbox:
             return []
         principal = self._principal()
         queue_ids = queues_by_name(principal.namespace_id)
-        valid = []  # the entries whose requests could be parsed
+        parsed = []  # the entries whose requests could be parsed
         changes: dict[int, Changes] = {}
         # This converts the entries' times from this machine's clock to that of Orbit's database.
         correction = clock_correction(from_datetime(datetime.now(UTC)))
@@ -332,13 +332,13 @@ class Outbox:
                     # For entries of SDKs before 1.6, the delay and the deadline count from the acceptance.
                     from_acceptance=counts_from_acceptance(fairness_hash),
                 )
-                valid.append((entry_id, attempts, request, submission))
+                parsed.append((entry_id, attempts, request, submission))
             except OrbitError as error:
                 changes[entry_id] = self._changes(entry_id, attempts, error)
-        if valid:
+        if parsed:
             # This handles only as many as fit into one transaction, so there may be fewer outcomes than submissions.
-            outcomes = accept_some(principal, [submission for *_, submission in valid])
-            for (entry_id, attempts, request, submission), outcome in zip(valid, outcomes, strict=False):
+            outcomes = accept_some(principal, [submission for *_, submission in parsed])
+            for (entry_id, attempts, request, submission), outcome in zip(parsed, outcomes, strict=False):
                 is_deleted = isinstance(outcome, NotFound) and any("deleted" in detail for detail in outcome.details)
                 if is_deleted and submission.request.queue_id in queue_ids.values():
                     continue  # The queue was deleted during this round. The next round creates it again.

@@ -1,11 +1,11 @@
-"""Runs the lifecycle's periodic work: heartbeat, recovery and notifications.
+"""Runs the periodic work of the lifecycle app, which submits downloads to an external service.
 
-Every process that may own an intent runs the heartbeat and recovery. Those with the role `nodes` or `maintenance` send
-notifications. The role `maintenance` also records nodes as stopped when they have long had no heartbeat. A *node* here
-is a process of Orbit's server, except in the term *storage node* and the role `nodes`.
+A process can die while it submits a download. So every process that may submit one has an identity, its `Owner`, and
+records a heartbeat. It also runs the *recovery*, which resolves the submissions of owners that have died.
 
-An *intent* records a download's submission to an external service, and the process that submits it is its *owner*.
-*Recovery* resolves the intents of owners that have died, which it recognizes by their heartbeats.
+A server runs both in `LifecycleMaintenance`. With the role `nodes` or `maintenance`, it also sends notifications. With
+`maintenance`, it also records servers as stopped when they have long had no heartbeat. A plain WSGI process has no such
+object, so `current_owner` starts its heartbeat and recovery at the first submission.
 """
 
 import threading
@@ -58,15 +58,16 @@ def current_owner() -> Owner:
 def _beat_and_sweep(owner: Owner) -> None:
     owns_name = ownership.beat(owner, roles="api")  # False if a newer process has taken this one's name
     if not owns_name:
-        telemetry.fenced(owner.node_id)
+        telemetry.fenced(owner.node_id)  # This only logs it.
     recovery.sweep(owner)
 
 
 class LifecycleMaintenance:
     """The periodic loops of a server. Call `recover_first()` once, then `start()`.
 
-    The result of the startup recovery is recorded in `order`, which holds back commands to storage nodes until it has
-    succeeded.
+    The result of the startup recovery is recorded in `order`. Until the recovery has succeeded, no command is sent to
+    the *storage nodes*, the machines that download. `load` tells the loops whether the server is overloaded.
+    `count_workers` returns the number of worker connections, which the heartbeat records.
     """
 
     def __init__(
@@ -84,7 +85,7 @@ class LifecycleMaintenance:
         self._count_workers = count_workers
         self._has_name = False  # whether a heartbeat has claimed the node's name for this process yet
         self._refused: str | None = None  # why a reachable database rejects the heartbeat
-        self._uncommitted_since: float | None = None  # the start of the first heartbeat since one was committed
+        self._uncommitted_since: float | None = None  # since when heartbeats have been tried without a commit
         self._loops = [
             Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load),
             Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load),
@@ -138,6 +139,7 @@ class LifecycleMaintenance:
             self._recovery_failed(error)
 
     def _recovery_failed(self, error: Exception) -> None:
+        """Logs a failed sweep. If it was the startup recovery, also reports it to `/readyz` and the admin site."""
         if self._order.is_recovered:
             telemetry.loop_failed("recovery", error)
             return
@@ -164,11 +166,15 @@ class LifecycleMaintenance:
                 telemetry.fenced(self._owner.node_id)
             self._refused = self._uncommitted_since = None
         except DATABASE_ERRORS as error:
-            if is_lost(error) and not self._is_commit_overdue():
-                # The connection is lost. The query of `/readyz` notices that too, and notices the end of the outage
-                # before the next heartbeat would. So this time does not count as a slow commit.
-                self._uncommitted_since = None
-            code = error_code(error)
-            is_transient = is_lost(error) or code in ROLLED_BACK_CODES
-            self._refused = f"the database does not accept writes (error {code})" if code and not is_transient else None
-            telemetry.loop_failed("heartbeat", error)
+            self._beat_failed(error)
+
+    def _beat_failed(self, error: Exception) -> None:
+        """Logs a failed heartbeat, and notes for `problem` whether the database has refused to write it."""
+        if is_lost(error) and not self._is_commit_overdue():
+            # `/readyz` notices a lost connection by its own query, and also notices at once when the outage ends. If
+            # the outage counted as a slow commit, the server would stay unready until its next heartbeat.
+            self._uncommitted_since = None
+        code = error_code(error)
+        is_transient = is_lost(error) or code in ROLLED_BACK_CODES
+        self._refused = f"the database does not accept writes (error {code})" if code and not is_transient else None
+        telemetry.loop_failed("heartbeat", error)

@@ -1,10 +1,8 @@
-"""Starts and stops the lifecycle part of an Orbit node: periodic work, and the endpoints for storage nodes.
+"""Starts and stops the lifecycle app's part of a server process. The app submits downloads and tracks them.
 
-Only a server with the role `nodes` has those endpoints. The part starts in the order that `startup.py` enforces. All
-code here runs on the event loop.
-
-A *storage node* is a machine that downloads and keeps the files. The *startup recovery* resolves the submissions of
-downloads that crashed servers left open.
+The part first runs the *startup recovery*, which resolves the submissions that crashed servers left open. A server with
+the role `nodes` then accepts connections from *storage nodes*, the machines that download and keep the files. Last, the
+periodic work begins. `startup.py` enforces this order. All code here runs on the event loop.
 """
 
 import asyncio
@@ -26,6 +24,7 @@ class LifecyclePart:
     `node_address` is the host and port where storage nodes connect over TCP, or None for WebSocket only. With
     `shares_address`, other processes of this server listen there too. `connections_max` lowers the limit on connections
     of storage nodes. `count_workers` returns the number of worker connections, which the heartbeat records.
+    `load` tells the background threads whether the server is overloaded.
     """
 
     name = "lifecycle"
@@ -60,9 +59,10 @@ class LifecyclePart:
         """
         # The API's views submit downloads under this identity.
         set_owner(self.owner)
-        self.order.bound()  # This binds no socket. It records that the process is set up, so recovery may run.
-        # `/readyz` fails until recovery has succeeded, and while the database does not commit this server's heartbeats.
+        self.order.bound()  # The first step of the order: the process is set up, so recovery may run.
+        # `/readyz` fails until recovery has succeeded.
         readiness.register("lifecycle recovery", self.order.problem)
+        # It also fails while the database does not commit changes. The heartbeat, a regular write, tests that.
         readiness.register("changes", self._maintenance.problem)
         await asyncio.to_thread(self._maintenance.recover_first)
         if self.gateway is not None:

@@ -1,4 +1,7 @@
-"""The statuses of downloads that users see, with their Chinese and English texts."""
+"""The statuses that users see for the downloads that the lifecycle app tracks, with Chinese and English texts.
+
+The app submits each download to an external service, and a *storage node* then fetches and compresses the files.
+"""
 
 from enum import IntEnum, StrEnum
 from typing import Final

@@ -53,11 +53,18 @@ def _action(
     """Builds the admin action for a decision. `effect` explains it, and the operator must confirm `check`."""
 
     def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
-        seen = intent.namespace_id, intent.gid, intent.operation_id, IntentState(intent.state)
         node_id = None if intent.task is None else intent.task.storage_node_id
         # The decision is refused if the intent has changed since this request read it. In a `Verdict`, "" stands for
         # no storage node, because None would skip the check of the node.
-        verdict = Verdict(*seen, decision, values["reason"], node_id or "")
+        verdict = Verdict(
+            intent.namespace_id,
+            intent.gid,
+            seen_operation_id=intent.operation_id,
+            seen_state=IntentState(intent.state),
+            decision=decision,
+            reason=values["reason"],
+            seen_storage_node_id=node_id or "",
+        )
         looked_up = reconcile_as_operator(operator, verdict, upstream=configured_upstream())
         if looked_up is None:  # Only LOOKUP returns a result.
             is_deleted = not OperationIntent.objects.filter(pk=intent.pk).exists()
@@ -76,7 +83,7 @@ def _action(
         run=run,
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
         applies_to=lambda intent: decision in DECISIONS[IntentState(intent.state)],
-        # This guards the time before the request: the action is refused if this text changes while the form is open.
+        # The action is also refused if this text has changed since the operator opened the form.
         seen=lambda intent: f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}",
         is_seen_readable=True,
         is_dangerous=is_dangerous,

@@ -1,9 +1,10 @@
 """Views of `/v1/operations`: create, list, read, delete and reconcile operations.
 
-A *gid* is the integer that identifies a download. An *operation* is the gid's *intent*, its authoritative record,
-together with its *row* (`intent.task`), which has the name and progress. A *tombstone* is a deleted intent. The
-*upstream* is the external service that downloads are submitted to. A *generation* is one life of a gid, from creation
-to deletion, and has its own operation id.
+An *operation* is one download, which an integer *gid* identifies. Creating it submits the gid to an external service,
+the *upstream*. A *storage node* then fetches and keeps the files. If the upstream's answer is lost, an operator must
+*reconcile* the operation, which means deciding its outcome.
+
+The domain returns an operation as its *intent*, the record that has its state. `_document` turns that into JSON.
 """
 
 import re
@@ -80,6 +81,7 @@ class Operations(_OperationChange):
         name, requester = fields.required_string("name"), fields.required_string("requester")
         _require_printable("name", name, limits.NAME_LENGTH_MAX)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
+        # A deleted gid can be requested again. A `Generation` is one such request, with its own operation id.
         generation = Generation(self.principal.namespace_id, gid, name, requester, current_owner(), self.actor)
         # This calls the upstream. It returns SUBMITTED or UNKNOWN, and raises for any other outcome.
         is_submitted = generation.create(configured_upstream()) is IntentState.SUBMITTED
@@ -227,7 +229,8 @@ class OperationFavorite(Endpoint):
 def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:
     """Builds an operation's document, without the members that have no value.
 
-    A tombstone has no row. A row that predates intents comes with an unsaved intent, whose operation id is empty.
+    The intent's `task` is the row that has the name and progress. A deleted operation has none, so each `row and …`
+    member is then None and is left out. An imported download comes with an unsaved intent, whose operation id is empty.
     """
     row = intent.task
     members = {

@@ -1,24 +1,24 @@
-"""Submits a download to the upstream at most once: records the intent, calls once, and stores the outcome.
+"""Submits a download to the *upstream*, an external service, at most once.
 
-The *upstream* is the external service that downloads are submitted to. A *gid* is the integer that identifies a
-download. An *intent* is the authoritative record of a download, and its *row* (a `LifecycleTask`) is what callers see.
-A *generation* is one life of a gid, from creation to deletion, and has its own operation id. To *release* a generation
-is to remove it, because it certainly did not reach the upstream. To *meter* is to count a submission toward its
-requester's weekly usage.
+The upstream's call must not be repeated, and this process can die at any moment. So each step is committed to the
+download's *intent* (`OperationIntent`) before the next step begins:
 
-    transaction 1  RESERVED + placeholder row       UNIQUE (namespace, gid) lets only one concurrent create succeed
-                   upstream.prepare                 read-only; a failure releases the reservation
-    transaction 2  SUBMITTING                       committed before the call
-                   upstream.submit                  called once per generation
-    transaction 3  SUBMITTED + row + metering, or UNKNOWN, or released (an explicit refusal)
+    transaction 1     The intent is RESERVED, and gets a `LifecycleTask`, the row that callers see. A unique
+                      constraint on the download's number, its *gid*, lets only one concurrent create succeed.
+    upstream.prepare  This call only reads.
+    transaction 2     The intent is SUBMITTING.
+    upstream.submit   This is the call that must not be repeated.
+    transaction 3     The outcome is stored.
 
-If the call may have been made and no certain outcome is stored, the intent becomes UNKNOWN. The submission is never
-repeated. If this process leaves an intent unfinished, *recovery* (`recovery.py`) releases it or makes it UNKNOWN.
+If the upstream accepted, the intent becomes SUBMITTED and counts toward the requester's weekly usage. If the upstream
+certainly does not have the download, the intent is *released*: it is removed, so that the gid can be requested again.
+In every other case the intent becomes UNKNOWN, and an operator must decide.
 
-`run_transaction` calls `on_unknown` if the response to COMMIT is lost.
+If this process does not get as far as transaction 3, `recovery.py` later releases the intent or makes it UNKNOWN.
 """
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from django.db import IntegrityError
@@ -49,7 +49,11 @@ _RESOLVED_OTHERWISE = "the operation was resolved by another request or process 
 
 @dataclass(frozen=True)
 class Generation:
-    """One generation of a gid, which this process reserves and submits once. The caller has validated the values."""
+    """One request to download a gid, which this process reserves and submits once.
+
+    A gid that was deleted or released can be requested again. Each such *generation* has its own `operation_id`.
+    `owner` is the identity of this process. The caller has validated the values.
+    """
 
     namespace_id: str
     gid: int
@@ -103,10 +107,7 @@ class Generation:
         """Commits the reservation. Retries after creating the week's usage row, or after losing a race for the gid."""
         while True:
             try:
-                run_transaction(
-                    self._insert,
-                    on_unknown=lambda: self._has_state(IntentState.RESERVED) or run_transaction(self._insert),
-                )
+                self._commit_state(IntentState.RESERVED, self._insert)
                 return
             except metering.WeekRowMissing:
                 metering.ensure_week(self.namespace_id, self.requester)
@@ -120,20 +121,8 @@ class Generation:
                     raise
 
     def _insert(self, tx: Tx) -> bool:
-        """Inserts the placeholder row and reserves the intent. Raises AlreadyExists or QuotaExceeded.
-
-        It always returns True, so that its result has the type of the `on_unknown` check in `_reserve`.
-        """
-        existing = transitions.lock_intent(self.namespace_id, self.gid)
-        has_row = existing is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
-        if has_row:
-            # A locking read of a missing intent locks nothing, so a concurrent create may have committed both rows
-            # since.
-            existing = transitions.lock_intent(self.namespace_id, self.gid)
-        if existing is not None and existing.state != IntentState.DELETED:
-            raise _already_exists(state=existing.state, operation_id=existing.operation_id)
-        if existing is None and has_row:
-            raise _already_exists(state=IntentState.SUBMITTED.value)  # a row that predates intents
+        """Inserts the download's row, reserves the intent and returns True. Raises AlreadyExists or QuotaExceeded."""
+        deleted_intent = self._lock_unused_gid()
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(
             task_id=ids.new_id(tx.now_us),
@@ -146,20 +135,33 @@ class Generation:
             updated_at=now,
         )
         context = AuditContext(self.actor, "operation.create", data={"requester": self.requester})
-        # `existing` is now None or the DELETED intent of an earlier generation, which is reused.
-        transitions.reserve(tx, task, existing, context, operation_id=self.operation_id, owner=self.owner)
+        transitions.reserve(tx, task, deleted_intent, context, operation_id=self.operation_id, owner=self.owner)
         # This counts the new reservation too, and raises WeekRowMissing for `_reserve` to handle.
         metering.check_weekly_limit(tx, self.namespace_id, self.requester)
         crash_points.point("lifecycle.create.before_reserved")
         return True
+
+    def _lock_unused_gid(self) -> OperationIntent | None:
+        """Returns the gid's DELETED intent, locked, or None if it has none. Raises AlreadyExists if it is in use."""
+        existing = transitions.lock_intent(self.namespace_id, self.gid)
+        has_row = existing is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
+        if has_row:
+            # A locking read of a missing intent locks nothing. So the row may belong to a concurrent create, which has
+            # committed it together with an intent since the first read.
+            existing = transitions.lock_intent(self.namespace_id, self.gid)
+        if existing is not None and existing.state != IntentState.DELETED:
+            raise _already_exists(state=existing.state, operation_id=existing.operation_id)
+        if existing is None and has_row:
+            raise _already_exists(state=IntentState.SUBMITTED.value)  # An imported download has a row but no intent.
+        return existing
 
     # -- Transaction 2 and the call
 
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
         """Prepares the submission, commits SUBMITTING, and submits.
 
-        Other servers recover the intents of a process that has been silent for long. So if this process stalls during
-        or after that commit, it submits nothing and returns None.
+        Returns None, and submits nothing, if this process stalls during or after the commit. Another server may by then
+        have taken it for dead and made the intent UNKNOWN, and an operator may have marked it as not submitted.
         """
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")
@@ -188,7 +190,7 @@ class Generation:
             crash_points.point("lifecycle.create.before_submitting")
             return True
 
-        return run_transaction(run, on_unknown=lambda: self._has_state(IntentState.SUBMITTING) or run_transaction(run))
+        return self._commit_state(IntentState.SUBMITTING, run)
 
     def _release_reservation(self) -> None:
         try:
@@ -221,6 +223,8 @@ class Generation:
         return self._record_unknown(outcome)
 
     def _record_accepted(self, outcome: SubmitOutcome) -> None:
+        """Marks the intent as SUBMITTED. Raises FailedPrecondition if an operator has decided otherwise."""
+
         def run(tx: Tx) -> bool:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is None:
@@ -239,6 +243,8 @@ class Generation:
             raise FailedPrecondition(_RESOLVED_OTHERWISE)
 
     def _record_refused(self, outcome: SubmitOutcome) -> None:
+        """Releases the intent. Raises FailedPrecondition if an operator has decided otherwise."""
+
         def run(tx: Tx) -> bool:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is not None and intent.state not in CALL_MAY_BE_OPEN:
@@ -292,8 +298,19 @@ class Generation:
 
     # -- Shared by the transactions
 
+    def _commit_state(self, state: IntentState, run: Callable[[Tx], bool]) -> bool:
+        """Runs the transaction `run`, which puts this generation into `state`, and returns whether it did.
+
+        If the response to COMMIT is lost, the stored state shows whether the transaction must be repeated.
+        """
+
+        def retry_unless_committed() -> bool:
+            return self._has_state(state) or run_transaction(run)
+
+        return run_transaction(run, on_unknown=retry_unless_committed)
+
     def _release(self, *states: IntentState) -> None:
-        """Removes this generation if it is in one of these states."""
+        """Removes this generation if it is in one of these states. After a lost COMMIT response, it tries again."""
 
         def run(tx: Tx) -> None:
             if intent := self._locked(*states):

@@ -1,11 +1,12 @@
 """Requests the deletion of a download's files, and retries a deletion that has failed.
 
-A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
-(a `LifecycleTask`) is what callers see. A *generation* is one life of a gid, from creation to deletion, and has its own
-operation id. `run_transaction` calls `on_unknown` if the response to COMMIT is lost.
-
-A *storage node* is the machine that keeps the files. A download's row stays until that node confirms the deletion
+The files are on a *storage node*, another machine, so a deletion takes two steps. This module does the first. It marks
+the download's authoritative record, its *intent*, as DELETE_PENDING, and queues a delete command by setting `delivery`
+to WAITING in the download's row (`LifecycleTask`). The row stays until the storage node confirms the deletion
 (`reporting.py`), or an operator does (`reconciliation.py`).
+
+A download is identified by an integer, its *gid*. A deleted gid can be requested again, and each such *generation* has
+its own operation id.
 """
 
 from lifecycle_app.domain import transitions
@@ -35,9 +36,12 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         task = LifecycleTask.objects.of(namespace_id, gid).select_for_update().first()
         if task is None:
             raise NotFound(ABSENT)
-        # If the intent was missing, the first read locked nothing. Another transaction may then have added the intent
-        # while this one waited for the row. If there is still none, the row predates intents, and `adopt` creates one.
-        intent = intent or transitions.lock_intent(namespace_id, gid) or transitions.adopt(tx, task)
+        if intent is None:
+            # The first read locked nothing, so another transaction may have added the intent while this one waited for
+            # the row.
+            intent = transitions.lock_intent(namespace_id, gid)
+        if intent is None:  # The download was imported without an intent, so it gets one now.
+            intent = transitions.adopt(tx, task)
         if intent.state in NOT_CERTAIN:
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"
             raise FailedPrecondition(
@@ -86,7 +90,8 @@ def retry_as_operator(operator: Operator, namespace_id: str, gid: int, *, operat
             raise FailedPrecondition("the operation has no failed deletion to retry")
         return True
 
-    # If the lost COMMIT took effect, the deletion no longer counts as failed. So the second try must not raise.
+    # `on_unknown` runs if the response to COMMIT is lost. If that commit took effect, the deletion no longer counts as
+    # failed, so the second try must not raise.
     run_transaction(run, on_unknown=lambda: run_transaction(retry_if_failed))
 
 

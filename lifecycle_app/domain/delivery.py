@@ -1,13 +1,14 @@
-"""Selects the commands to send to a storage node, and repeats them until the node responds.
+"""Selects the commands to send to *storage nodes*, the machines that download and keep the files.
 
-A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
-(a `LifecycleTask`) is what callers see. A *storage node* is a machine that downloads and keeps the files. A *command*
-tells it to download or delete a gid.
+A command tells a node to download or delete one item, which an integer *gid* identifies. Commands have no table of
+their own. A download's row (`LifecycleTask`) has `delivery` WAITING while it needs one, and the state of the download's
+*intent*, its authoritative record, says which one. The row stays WAITING until Orbit has applied the node's answer.
 
-A row's `delivery` is WAITING from its submission, reassignment or delete request until Orbit has applied the node's
-report on the resulting command. That command is sent once per connection, by the process that holds that connection.
-The row is marked as sent and committed first, so after a crash in between, the command is sent on the next connection
-with the same operation id.
+The process that holds a node's connection calls three functions in each round. `assign_waiting` gives new downloads to
+nodes, `with_work` finds the connections that have commands, and `take_commands` marks those commands as sent.
+
+A command is sent once on each connection. The mark is committed first, and names the connection. So if the process dies
+before sending, the node's next connection gets the command, with the same operation id.
 """
 
 from collections.abc import Collection
@@ -42,18 +43,20 @@ def assign_waiting(namespace_ids: Collection[str]) -> None:
 
 def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
     """Locks each gid's intent, and assigns its row to the least loaded storage node if it is still unassigned."""
-    load = None  # the number of unfinished rows, by the id of each connected storage node
+    load: dict[str, int] | None = None  # the number of unfinished rows, by the id of each connected storage node
     for gid in gids:
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state not in COMMANDS:
             continue
         # The load is read once, after the first lock, so that it includes another process's assignments.
-        load = load or unfinished_rows(tx, namespace_id)
+        if load is None:
+            load = unfinished_rows(tx, namespace_id)
         if not load:  # No storage node is connected.
             return
         node_id = least_loaded(load)
         row = _WAITING.filter(pk=intent.task_id, storage_node__isnull=True)
-        load[node_id] += row.update(storage_node_id=node_id, updated_at=tx.now_us)  # 0 if it is no longer unassigned
+        assigned_count = row.update(storage_node_id=node_id, updated_at=tx.now_us)  # 0 if it is no longer unassigned
+        load[node_id] += assigned_count
     crash_points.point("lifecycle.deliver.before_assigned")
 
 
@@ -111,13 +114,16 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
                 transitions.update(tx, intent, legacy=True)
             mark = {"sent_connection_id": connected.connection_id, "sent_at": tx.now_us}
             LifecycleTask.objects.filter(pk=task.pk).update(**mark)
-            # A CHECK constraint ensures that the delete id is set if and only if a delete was requested.
-            commands.append(Command(action, intent.gid, task.name, intent.delete_operation_id or intent.operation_id))
+            # A deletion has an operation id of its own, which is set if and only if a deletion was requested.
+            operation_id = intent.delete_operation_id or intent.operation_id
+            commands.append(Command(action, intent.gid, task.name, operation_id))
         crash_points.point("lifecycle.deliver.before_marked")
         return commands
 
-    # If the COMMIT response is lost, the rows may be marked as sent although nothing was sent. The retry includes
-    # them, because they would otherwise wait for the node's next connection.
-    commands = run_transaction(run, on_unknown=lambda: run_transaction(partial(run, include_sent=True)))
+    def retry_after_lost_commit() -> list[Command]:
+        # The rows may be marked as sent although nothing was sent. They would then wait for the node's next connection.
+        return run_transaction(partial(run, include_sent=True))
+
+    commands = run_transaction(run, on_unknown=retry_after_lost_commit)
     crash_points.point("lifecycle.deliver.marked")
     return commands

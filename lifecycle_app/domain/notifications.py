@@ -1,12 +1,14 @@
 """Stores a notification when a download's status changes, and sends it to a webhook after the commit.
 
-A *gid* is the integer that identifies a download, and an *intent* is its authoritative record. A *generation* is one
-life of a gid, from creation to deletion, and has its own operation id. A *release* removes a generation that was never
-submitted. A status is *announced* once it has a notification.
+`add` stores the notification in the transaction of the change, so a crash loses nothing, and a slow receiver blocks no
+request. The event feed reads every notification. One that is also meant for the webhook has a `next_attempt_at`.
 
-A notification commits together with its change, so a crash loses nothing, and a slow receiver blocks no request. Its
-id is the same in every delivery, and is higher than the ids of the gid's earlier notifications. Its `next_attempt_at`
-is NULL if it is delivered, or is not meant for the webhook.
+A periodic loop calls `send_due`, which posts those notifications and retries with a backoff. A delivery clears
+`next_attempt_at`. With the setting `notify_all_changes`, the notifications of one download are posted strictly in
+order: each waits until its predecessor is delivered.
+
+A download is identified by an integer, its *gid*, and its record is an *intent*. A notification's id is the same in
+every attempt, and is higher than the ids of the gid's earlier notifications.
 """
 
 import json
@@ -38,11 +40,13 @@ def add(
 ) -> None:
     """Stores a notification for each change of status, in order. The intents belong to one namespace.
 
-    Subscribers of the event feed receive all of them. Unless the setting `notify_all_changes` is on, the webhook gets
-    neither a release nor a status that the generation has had before.
+    A status is *announced* once the intent's current operation has a notification with it. Unless the setting
+    `notify_all_changes` is on, the webhook gets each status only when it is first announced. It then gets no *release*
+    either, which is the removal of an operation that was never submitted.
 
-    A storage node's report can name a gid several times, and leave it with the status that it had before. Such gids are
-    the `unchanged_gids`. If all statuses in between were announced before, the report is a repeat, and adds nothing.
+    `unchanged_gids` are the gids whose changes cancel out. For example, a storage node reports COMPRESSING and then
+    COMPLETE for a download that is COMPLETE already. If both statuses were announced before, the report is a repeat,
+    and no notification is stored.
     """
     if not changes:
         return
@@ -51,7 +55,8 @@ def add(
     now = to_datetime(tx.now_us)
     to_store = []
     for intent, status in changes:
-        if intent.gid in unchanged_gids and intent.gid not in gids_with_news:
+        is_repeated_report = intent.gid in unchanged_gids and intent.gid not in gids_with_news
+        if is_repeated_report:
             continue
         is_first = not is_release and (intent.operation_id, status) not in announced
         is_posted = settings.ORBIT.notify_url is not None and (is_first or settings.ORBIT.notify_all_changes)
@@ -72,7 +77,7 @@ def add(
 
 
 def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], dict[int, str]]:
-    """Returns each operation id and status that these gids have announced, and the newest id of each gid."""
+    """Reads these gids' notifications. Returns their (operation id, status) pairs, and each gid's newest id."""
     announced: set[tuple[str, str]] = set()
     newest_ids: dict[int, str] = {}
     # The intents are locked, so no other transaction adds notifications for them.
@@ -137,8 +142,10 @@ def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
     # `_record_delivery` makes a successor due as soon as its predecessor is delivered. This time is the fallback for a
     # predecessor that is delivered by a server with `notify_all_changes` off.
     later = tx.now_us + limits.NOTIFY_BACKOFF_MS_MAX * US_PER_MS
-    if Notification.objects.filter(pk__in=successors).update(next_attempt_at=later):
-        tx.after_commit(wakeups.NOTIFY.set)  # More may be due, even if nothing of this batch is left.
+    postponed_count = Notification.objects.filter(pk__in=successors).update(next_attempt_at=later)
+    if postponed_count:
+        # If the whole batch was postponed, `send_due` stops although more may be due. This makes it run again.
+        tx.after_commit(wakeups.NOTIFY.set)
     return [row for row in due if row.pk not in successors]
 
 

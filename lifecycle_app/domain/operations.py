@@ -1,13 +1,11 @@
-"""Reads the lifecycle app's operations for the API, and stores favourites.
+"""Reads download operations for the API, and stores favourites.
 
-An *operation* is a download, which an integer *gid* identifies. Its *intent* is the authoritative record, and its
-visible *row*, if it has one, is a `LifecycleTask`. A *generation* is one life of a gid, from creation to deletion, and
-has its own operation id. A *tombstone* is a DELETED intent, which has no row.
+An operation is one download, which an integer *gid* identifies. It is normally stored twice. Its *intent*
+(`OperationIntent`) has the state and the operation id, and its `LifecycleTask` has the name and the progress.
 
-An *old row* predates intents, and so has none. It was submitted, but has no generation and no `operation_id`. It is
-shown with an unsaved intent until its first report or its deletion creates a real one.
-
-`run_transaction` calls `on_unknown` if the response to COMMIT is lost.
+Either record can be missing. A deleted download keeps only its intent. An *imported* download, which was inserted
+directly into the table of `LifecycleTask`, has no intent until a storage node reports on it or it is deleted. The API
+always shows intents, so this module makes an unsaved intent for an imported download.
 """
 
 import heapq
@@ -24,78 +22,112 @@ from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
 
 ABSENT = "no such operation"
-_OLD_ROW = "-"  # begins a cursor that has reached the rows without an intent; sorts below every operation id
-_FIRST_SEARCH_ROWS = 250  # the first limit that `_of_requester` tries
+# A cursor is the last operation id of a page. Among imported downloads, it is this prefix and the last `task_id`.
+_IMPORTED_PREFIX = "-"
+_FIRST_SEARCH_ROWS = 250  # the first limit that `_search_newest_intents` tries
 _NEWEST_FIRST = OperationIntent.objects.select_related("task__storage_node").order_by("-operation_id")
 
 
 def get(namespace_id: str, gid: int) -> OperationIntent:
-    """One operation, tombstones included. Raises NotFound."""
+    """Returns one operation, even if it is deleted. Raises NotFound."""
     if intent := OperationIntent.objects.of(namespace_id, gid).select_related("task__storage_node").first():
         return intent
     if task := LifecycleTask.objects.of(namespace_id, gid).select_related("storage_node").first():
-        return _of_old_row(task)
+        return _unsaved_intent(task)
     raise NotFound(ABSENT)
 
 
 def page(
     namespace_id: str, states: Collection[str], requester: str | None, *, limit: int, behind: str | None
 ) -> tuple[list[OperationIntent], str | None]:
-    """Returns up to `limit` operations after the cursor `behind`, and the next cursor if there are more.
+    """Returns up to `limit` operations, and the cursor of the next page if there is one.
 
-    Intents come first, newest generation first. The rows that have no intent ("old rows") follow.
+    `behind` is the cursor that the previous page returned, or None for the first page. Intents come first, newest
+    first, and imported downloads follow.
     """
     intents: QuerySet[OperationIntent] = _NEWEST_FIRST.filter(namespace_id=namespace_id)
-    has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
-    # A row without an intent always has `delivery` NONE, and few others do, so that condition shortens the scan.
-    old_rows = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
+    imported = _imported_downloads(namespace_id, requester)
     if states:
         intents = intents.filter(state__in=states)
-    if requester is not None:
-        old_rows = old_rows.filter(requester=requester)
-    if behind is not None and behind.startswith(_OLD_ROW):
-        intents = intents.none()
-        old_rows = old_rows.filter(task_id__lt=behind.removeprefix(_OLD_ROW))
+    if behind is not None and behind.startswith(_IMPORTED_PREFIX):
+        intents = intents.none()  # Earlier pages have listed them all.
+        imported = imported.filter(task_id__lt=behind.removeprefix(_IMPORTED_PREFIX))
     elif behind is not None:
         intents = intents.filter(operation_id__lt=behind)
+
+    wanted = limit + 1  # The extra operation shows whether there is another page.
     if requester is not None:
-        intents = _of_requester(intents, namespace_id, requester, limit + 1)
-    found = list(intents[: limit + 1])
-    # Old rows fill the rest of the page. They all count as SUBMITTED.
-    if len(found) <= limit and (not states or IntentState.SUBMITTED in states):
-        found += map(_of_old_row, old_rows.select_related("storage_node").order_by("-pk")[: limit + 1 - len(found)])
-    if len(found) <= limit:
+        intents = _of_requester(intents, namespace_id, requester, wanted)
+    found = list(intents[:wanted])
+    includes_imported = not states or IntentState.SUBMITTED in states  # They all count as SUBMITTED.
+    if len(found) < wanted and includes_imported:
+        found += map(_unsaved_intent, imported.select_related("storage_node").order_by("-pk")[: wanted - len(found)])
+    if len(found) < wanted:
         return found, None
-    last = found[limit - 1]
-    return found[:limit], last.operation_id or f"{_OLD_ROW}{last.task_id}"  # An old row's operation id is "".
+    return found[:limit], _cursor_of(found[limit - 1])
+
+
+def _cursor_of(intent: OperationIntent) -> str:
+    is_imported = not intent.operation_id
+    return f"{_IMPORTED_PREFIX}{intent.task_id}" if is_imported else intent.operation_id
+
+
+def _imported_downloads(namespace_id: str, requester: str | None) -> QuerySet[LifecycleTask]:
+    """Returns the downloads that have no intent, of one requester or of all."""
+    has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
+    # `Delivery.NONE` means that the download has never had a command for a storage node. That is true of every imported
+    # download and of few others, so the condition shortens the scan.
+    downloads = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
+    return downloads if requester is None else downloads.filter(requester=requester)
 
 
 def _of_requester(
     intents: QuerySet[OperationIntent], namespace_id: str, requester: str, count: int
 ) -> QuerySet[OperationIntent]:
-    """Narrows the intents, which are newest first, to a selection that has the requester's first `count`.
+    """Narrows `intents` to those of one requester. The result includes at least the newest `count`, if they exist.
 
-    No index has both the requester and the order. For a requester with few rows, it is cheapest to read them all. For
-    one with many, the namespace's newest intents probably include enough of theirs. This tries both ways with a limit
-    on the rows to read, and doubles the limit until one of them succeeds.
+    A plain filter could read the whole namespace, because the requester is a column of the download and the sort key is
+    a column of the intent. So the search begins in the table that is cheaper for this requester:
+
+    - If the requester has many downloads, the namespace's newest intents probably include enough of theirs.
+    - If the requester has few downloads, it is cheapest to read them all.
     """
-    of_requester = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
-    rows = using_index(of_requester, "lifecycle_task_of_requester")
-    requester_of_row = Subquery(LifecycleTask.objects.filter(pk=OuterRef("task_id")).values("requester"))
-    own_intents = intents.alias(requester=requester_of_row).filter(requester=requester)
+    unhinted = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
+    downloads = using_index(unhinted, "lifecycle_task_of_requester")
+    found = _search_newest_intents(intents, downloads, requester, count)
+    if found is not None:
+        return found
+    return _search_all_downloads(intents, downloads, count)
+
+
+def _search_newest_intents(
+    intents: QuerySet[OperationIntent], downloads: QuerySet[LifecycleTask], requester: str, count: int
+) -> QuerySet[OperationIntent] | None:
+    """Looks for `count` of the requester's intents among the newest `size` intents, and doubles `size` after a miss.
+
+    Returns None once the requester has no more than `size` `downloads`, because reading those is then cheaper.
+    """
+    requester_of_intent = Subquery(LifecycleTask.objects.filter(pk=OuterRef("task_id")).values("requester"))
+    matching = intents.alias(requester=requester_of_intent).filter(requester=requester)
     size = _FIRST_SEARCH_ROWS
-    # While the requester has more than `size` rows, look for theirs among the newest `size` intents.
-    while rows[: size + 1].count() > size:
+    while downloads[: size + 1].count() > size:
         boundary = intents.values_list("operation_id", flat=True)[size : size + 1].first()
         if boundary is None:  # There are at most `size` intents, so it is cheap to read them all.
-            return own_intents
-        newest = own_intents.filter(operation_id__gt=boundary)
+            return matching
+        newest = matching.filter(operation_id__gt=boundary)
         if len(newest.values_list("pk")[:count]) == count:
             return newest
         size *= 2
-    # The requester has at most `size` rows. Read the operation id of each, which is NULL without a matching intent.
-    intent_of_row = using_index(intents.filter(gid=OuterRef("gid")).order_by(), "intent_gid_unique")
-    operation_ids = rows.values_list(Subquery(intent_of_row.values("operation_id")), flat=True)
+    return None
+
+
+def _search_all_downloads(
+    intents: QuerySet[OperationIntent], downloads: QuerySet[LifecycleTask], count: int
+) -> QuerySet[OperationIntent]:
+    """Reads the operation id of each download, and returns the intents with the `count` newest of these ids."""
+    intent_of_download = using_index(intents.filter(gid=OuterRef("gid")).order_by(), "intent_gid_unique")
+    # The id is NULL for a download whose intent is not among `intents`.
+    operation_ids = downloads.values_list(Subquery(intent_of_download.values("operation_id")), flat=True)
     newest_ids = heapq.nlargest(count, filter(None, operation_ids))
     return _NEWEST_FIRST.filter(operation_id__in=newest_ids)
 
@@ -112,10 +144,13 @@ def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite,
             namespace_id=namespace_id, gid=gid, requester=requester, defaults={"created_at": to_datetime(tx.now_us)}
         )
 
+    # The write is idempotent, so it is repeated if the response to COMMIT is lost.
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
+    """Removes the favourite if it exists. This is idempotent too, and is repeated after a lost COMMIT response."""
+
     def run(tx: Tx) -> None:
         transitions.lock_intent(namespace_id, gid)
         Favorite.objects.of(namespace_id, gid).filter(requester=requester).delete()
@@ -123,8 +158,8 @@ def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
     run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
-def _of_old_row(task: LifecycleTask) -> OperationIntent:
-    """Returns an unsaved intent that stands for a row without one."""
+def _unsaved_intent(task: LifecycleTask) -> OperationIntent:
+    """Returns the intent that is shown for an imported download. Its operation id is empty."""
     intent = OperationIntent(gid=task.gid, operation_id="", state=IntentState.SUBMITTED, legacy=True, task=task)
     intent.created_at, intent.updated_at = task.created_at, task.updated_at
     return intent

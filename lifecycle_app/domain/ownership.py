@@ -1,13 +1,11 @@
-"""Records which Orbit process is submitting a download to an external service, and stores that process's heartbeat.
+"""Gives a server process an identity and a heartbeat, so that other processes can tell when it has died.
 
-An intent in RESERVED or SUBMITTING belongs to the process that created it. While that process is alive, no other may
-change the intent. If it dies, the outcome is lost, and recovery records that.
+A process that submits a download to the external service is the *owner* of that download's record, its *intent*, until
+the outcome is stored. If the owner dies, the outcome is lost, and `recovery.py` must resolve the intent. It recognizes
+a dead owner by the `Node` row with the owner's name: the heartbeat is old, or a newer process has taken the name.
 
-`orbit_serve` registers its node's identity and maintains the heartbeat. Other processes, such as those of a plain WSGI
-server, get their own identity here, because several of them may share one ORBIT_NODE_ID.
-
-An *intent* is the record of a download's submission to the *upstream*, an external service. A `Node` row has the
-heartbeat of one server, under its name, `node_id`.
+A process also recovers the intents that its own threads have abandoned after an error. So that it can tell them
+apart, each thread marks its intent with `in_flight` while it works on it.
 """
 
 import os
@@ -44,7 +42,10 @@ _in_flight: set[str] = set()
 
 
 def new_process_owner() -> Owner:
-    """An identity for a process that was not started as a node."""
+    """Returns an identity for a process that `orbit_serve` has not started, such as that of a plain WSGI server.
+
+    Several such processes may share one ORBIT_NODE_ID, so the name includes the process id.
+    """
     suffix = f"~{os.getpid()}"
     node_id: str = settings.ORBIT.node_id
     return Owner(node_id[: _NODE_ID_LENGTH_MAX - len(suffix)] + suffix)

@@ -1,16 +1,17 @@
-"""Applies an operator's decision about an intent whose outcome could not be determined.
+"""Applies an operator's decision about a download whose outcome Orbit could not determine.
 
-A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
-(a `LifecycleTask`) is what callers see. A *generation* is one life of a gid, from creation to deletion, and has its own
-operation id. The *upstream* is the external service that downloads are submitted to, and a *storage node* is a machine
-that keeps their files.
+Orbit submits a download to an external service, the *upstream*, and a *storage node* then fetches and keeps the files.
+Either can fail to answer. The state of the download's record, its *intent*, says what an operator may then decide:
 
-State           Allowed decisions
-UNKNOWN         SUBMITTED · NOT_SUBMITTED · LOOKUP (asks the upstream, read-only; changes nothing)
-DELETE_PENDING  DELETED: the files are gone, whatever the node says
-SUBMITTED       REASSIGN: another storage node takes the row over
+    State           Decision       Effect
+    UNKNOWN         SUBMITTED      The download continues, as if the upstream had accepted it.
+    UNKNOWN         NOT_SUBMITTED  The download is removed, and can be requested again.
+    UNKNOWN         LOOKUP         The upstream is asked, and its answer is stored as evidence.
+    DELETE_PENDING  DELETED        The files count as gone, whatever the storage node says.
+    SUBMITTED       REASSIGN       Another storage node takes the download over.
 
-`on_unknown` is unrelated to the state UNKNOWN: `run_transaction` calls it if the response to COMMIT is lost.
+A decision is refused unless the intent is still as the operator saw it. That includes its operation id, because the
+download's number, its *gid*, may have been deleted and requested again. Each such *generation* has a new operation id.
 """
 
 import json
@@ -48,8 +49,8 @@ class Right(Enum):
 class Verdict:
     """The operation that the operator saw, their decision, and the reason.
 
-    REASSIGN changes neither the generation nor the state, so the storage node that the operator saw distinguishes a
-    repeated request from a new one. It is `""` if the row had no node, and None if it was not specified.
+    REASSIGN changes neither the operation id nor the state, so a repeated request would move the download twice.
+    `seen_storage_node_id` prevents that. It is `""` if the download had no storage node, and None skips the check.
     """
 
     namespace_id: str
@@ -120,7 +121,8 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
     """Restarts the download on the least loaded of the other connected storage nodes."""
     task = transitions.lock_task(intent)
     current = task.storage_node_id or ""
-    if verdict.seen_storage_node_id not in (None, current):
+    seen = verdict.seen_storage_node_id
+    if seen is not None and seen != current:
         raise _changed(verdict, intent.operation_id, intent.state)
     load = delivery.unfinished_rows(tx, intent.namespace_id)  # a count for each connected storage node, by its id
     load.pop(current, None)
@@ -155,7 +157,8 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looku
         transitions.write_audit(tx, intent, context)
         crash_points.point("lifecycle.lookup.before_commit")
 
-    run_transaction(run, on_unknown=lambda: run_transaction(run))  # at worst the answer is in the evidence twice
+    # If the response to COMMIT is lost, the transaction is repeated. At worst, the answer is in the evidence twice.
+    run_transaction(run, on_unknown=lambda: run_transaction(run))
     crash_points.point("lifecycle.lookup.committed")
     return looked_up
 
@@ -165,7 +168,7 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
     intent = transitions.lock_intent(verdict.namespace_id, verdict.gid)
     if intent is None:
         if LifecycleTask.objects.of(verdict.namespace_id, verdict.gid).exists():
-            raise _changed(verdict, None, IntentState.SUBMITTED.value)  # a row that predates intents has no generation
+            raise _changed(verdict, None, IntentState.SUBMITTED.value)  # An imported download has no operation id.
         raise NotFound(ABSENT)
     if intent.operation_id != verdict.seen_operation_id or intent.state != verdict.seen_state:
         raise _changed(verdict, intent.operation_id, intent.state)

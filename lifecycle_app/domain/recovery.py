@@ -1,14 +1,13 @@
-"""Recovers intents that a crashed process left between reserving and recording the outcome.
+"""Recovers the downloads that a crashed process was submitting to the *upstream*, an external service.
 
-    RESERVED     nothing was submitted to the upstream: released
-    SUBMITTING   the call may have been made: UNKNOWN, with the same operation id, and nothing is sent
+A submission's record, its *intent*, is *open* until the process has stored the outcome. An open intent whose process
+will never do that is an *orphan*. `sweep` finds the orphans, and resolves each by its state:
 
-Each intent is recovered in its own transaction, based on the state read under its lock. Recovery may be interrupted
-anywhere, run twice, or run on two nodes at once, and each intent is still recovered by one of them.
+    RESERVED     The upstream was not called. The intent is *released*, which means that it is removed.
+    SUBMITTING   The upstream may have been called. The intent becomes UNKNOWN, and the call is not repeated.
 
-An *intent* is the record of a download's submission to the *upstream*, an external service. To *release* it is to
-remove that submission's record. An *orphan* is an intent in one of these two states whose process will never finish it.
-The argument `owner` is always the identity of this process.
+Each intent is recovered in its own transaction, based on the state read under its lock. So a sweep may be interrupted,
+run twice, or run on two servers at once. The argument `owner` is always the identity of this process.
 """
 
 from collections import Counter

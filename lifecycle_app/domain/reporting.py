@@ -1,11 +1,11 @@
 """Applies a storage node's report in one transaction, which is committed before the report is acknowledged.
 
-`reports.py` decides the effect of each entry. This module locks, reads and updates the rows.
+A *storage node* is a machine that downloads and keeps files. Its *report* has one *entry* for each download, which an
+integer *gid* identifies. The node resends a report until it is acknowledged, so each applied report leaves a *receipt*
+by which a repeat is recognized.
 
-A *report* lists the status of downloads on a storage node, with one *entry* for each. A *gid* is the integer that
-identifies a download. An *intent* is the authoritative record of a download, and its *row* (a `LifecycleTask`) is what
-callers see. A *generation* is one life of a gid, from creation to deletion, and has its own operation id. A *receipt*
-records that a report was applied.
+Each download has two records: its *intent* has the state, and its row (`LifecycleTask`) has the status and progress.
+This module locks both, asks `reports.decide` for the effect of each entry, and writes the changes.
 """
 
 from functools import partial
@@ -30,8 +30,9 @@ from tasks_app.instants import to_datetime
 
 Row = TypeVar("Row", OperationIntent, LifecycleTask)
 
-# A report about an UNKNOWN intent changes no state, but is evidence for the operator. That includes a report without an
-# operation id: the node was never sent one, and may have received the gid from the upstream.
+# An intent is UNKNOWN if Orbit cannot tell whether the external service, the upstream, accepted the download. A report
+# about it is ignored for one of these reasons, but is kept as evidence for the operator who must decide. That includes
+# a report without an operation id: Orbit never sent the node one, and the node may have got the gid from the upstream.
 _IS_EVIDENCE = (IgnoredBecause.NOT_CERTAIN, IgnoredBecause.NO_OPERATION_ID)
 
 
@@ -65,11 +66,7 @@ def _apply_once(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
 def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     """Locks the reported intents and rows, and applies each entry. Returns IGNORED if all entries were ignored."""
     gids = sorted({entry.gid for entry in report.tasks})
-    intents = _lock_by_gid(OperationIntent, node.namespace_id, gids)
-    tasks = _lock_by_gid(LifecycleTask, node.namespace_id, gids)
-    # The first read locked nothing for a gid without an intent. Another transaction may have added that intent while
-    # this one waited for the lock on the row, so the missing intents are read again.
-    intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
+    intents, tasks = _lock_downloads(node.namespace_id, gids)
     ids_in_use = _taken_operation_ids(report, intents)
     progress_changes = ReportedRows()  # collects changes of status and progress, and writes them in bulk at the end
     result = AckResult.IGNORED
@@ -82,15 +79,14 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
                 transitions.add_evidence(tx, intent, evidence.Kind.REPORT, _facts(node, entry, report.revision))
             continue
         result = AckResult.APPLIED
-        if intent is None:  # The row predates intents, so it gets one now.
+        if intent is None:  # The download was imported without an intent, so it gets one now.
             intent = intents[entry.gid] = transitions.adopt(tx, tasks[entry.gid], operation_id=entry.operation_id)
             ids_in_use.add(intent.operation_id)
         if isinstance(decision, Move):
             progress_changes.move(intent, tasks[entry.gid], *decision)
         elif decision is DeleteAnswer.CONFIRMED:
-            transitions.mark_deleted(
-                tx, intent, AuditContext(SYSTEM, "operation.deleted", data={"storage_node": node.name})
-            )
+            context = AuditContext(SYSTEM, "operation.deleted", data={"storage_node": node.name})
+            transitions.mark_deleted(tx, intent, context)
         else:  # DeleteAnswer.FAILED
             facts = {"storage_node": node.name, "error": entry.error}
             transitions.add_evidence(tx, intent, evidence.Kind.NODE_ERROR, facts)
@@ -99,10 +95,21 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     return result
 
 
-def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]) -> set[str]:
-    """Returns the operation ids that the report names for gids without an intent, but that other intents have.
+def _lock_downloads(namespace_id: str, gids: list[int]) -> tuple[dict[int, OperationIntent], dict[int, LifecycleTask]]:
+    """Locks the intents and then the rows of these gids, and returns both by gid."""
+    intents = _lock_by_gid(OperationIntent, namespace_id, gids)
+    tasks = _lock_by_gid(LifecycleTask, namespace_id, gids)
+    # The first read locked nothing for a gid without an intent. Another transaction may have added that intent while
+    # this one waited for the lock on the row, so the missing intents are read again.
+    intents |= _lock_by_gid(OperationIntent, namespace_id, sorted(tasks.keys() - intents.keys()))
+    return intents, tasks
 
-    A row without an intent adopts the reported operation id, unless it is that of another generation.
+
+def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]) -> set[str]:
+    """Returns the reported operation ids that a new intent cannot have, because another intent has them.
+
+    An imported download has no intent until its first report. Its new intent then *adopts* the operation id in that
+    report. So only the ids of gids without an intent are checked.
     """
     named = []
     for entry in report.tasks:

@@ -1,14 +1,16 @@
 """Decides the effect of one entry of a storage node's report, by the rules in docs/lifecycle/node-protocol.md.
 
-A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
-(a `LifecycleTask`, here `task`) is what callers see. A *generation* is one life of a gid, from creation to deletion,
-and has its own operation id. A *revision* is a number that rises with each report about a gid. A *legacy* node sends
-neither revisions nor operation ids.
+A *storage node* downloads and keeps files, and reports on each download by its number, the *gid*. Reports can be late
+or repeated, so each entry is compared with the download's two records: the *intent*, which has the state, and the row
+(`task`), which has the status and progress. A report of progress applies only if all of these hold:
 
-Orbit submits each download to an external service, and meters it once that service has certainly accepted it. Reports
-of progress are ignored until then (RESERVED, SUBMITTING, UNKNOWN). They are also ignored if their revision is not
-newer, whichever node sends them. A deletion has an operation id of its own. The answer to a delete command is
-recognized by that id, and its revision is not checked.
+- The download is not assigned to another node.
+- The operation id is the current one. A deleted gid can be requested again, and each such *generation* has a new id.
+- The external service that Orbit submitted the download to has certainly accepted it.
+- The *revision*, a number that rises with each report, is higher than the last one that was applied.
+
+A *legacy* node sends neither operation ids nor revisions. The answer to a delete command is recognized by the
+deletion's own operation id, and its revision is not checked.
 """
 
 from enum import Enum, auto
@@ -72,16 +74,17 @@ def decide(
         return IgnoredBecause.TOMBSTONE
     if task is None:
         return IgnoredBecause.UNKNOWN_GID
-    is_deleting = intent is not None and intent.state == IntentState.DELETE_PENDING
-    if intent is not None and is_deleting:
-        if entry.operation_id != intent.delete_operation_id or not (entry.deleted or entry.error is not None):
+    belongs_to_other_node = task.storage_node_id is not None and task.storage_node_id != storage_node_id
+    if intent is not None and intent.state == IntentState.DELETE_PENDING:
+        if not _answers_deletion(entry, intent):
             return IgnoredBecause.DELETE_PENDING
-    if task.storage_node_id is not None and task.storage_node_id != storage_node_id:
-        return IgnoredBecause.OTHER_STORAGE_NODE
-    if is_deleting:
+        if belongs_to_other_node:
+            return IgnoredBecause.OTHER_STORAGE_NODE
         # A confirmation with an error is contradictory. Treating it as a failure is the safe choice.
         return DeleteAnswer.CONFIRMED if entry.error is None else DeleteAnswer.FAILED
-    if intent is None:  # The row predates intents.
+    if belongs_to_other_node:
+        return IgnoredBecause.OTHER_STORAGE_NODE
+    if intent is None:  # The download was imported without an intent.
         # An id that Orbit could not have made, or that belongs to another gid, is not this row's generation.
         if entry.operation_id is not None and not (adoptable and is_id(entry.operation_id)):
             return IgnoredBecause.OTHER_GENERATION
@@ -95,6 +98,12 @@ def decide(
     if revision is not None and revision <= intent.last_revision:
         return IgnoredBecause.OLD_REVISION
     return _move(task, entry, revision, last_revision=intent.last_revision)
+
+
+def _answers_deletion(entry: ReportedTask, intent: OperationIntent) -> bool:
+    """Whether the entry names the pending deletion, and says that it has succeeded or failed."""
+    has_outcome = entry.deleted or entry.error is not None
+    return entry.operation_id == intent.delete_operation_id and has_outcome
 
 
 def _move(task: LifecycleTask, entry: ReportedTask, revision: int | None, *, last_revision: int) -> Decision:

@@ -1,10 +1,11 @@
-"""Reads a namespace's event feed together with the status changes of its operations.
+"""Reads a namespace's event feed together with the status changes of its downloads.
 
-A status change is stored as a `Notification`. Like an event, it is *sequenced* after its commit: a reader gives it the
-next position from the namespace's counter. Events use the same counter, so one cursor covers both.
+A status change is stored as a `Notification`, at first without a position in the feed. The next reader *sequences* it:
+it gives the notification the next position from the namespace's counter. Task events get their positions from the same
+counter, so one cursor covers both.
 
-An *operation* is the submission of a download, and a *gid* is the integer that identifies the download. `since` is a
-time in microseconds, and 0 means from the beginning.
+A reader can skip the history before a time `since`, in microseconds, where 0 skips nothing. It then sequences only the
+notifications from that time on, so older ones may remain without a position.
 """
 
 from collections.abc import Sequence
@@ -78,7 +79,7 @@ def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
     """Gives positions to the oldest `limit` notifications from `since` on that have none."""
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)  # the namespace's counter
     oldest = list(_unsequenced(namespace_id, since).only("pk", "gid")[:limit])
-    if since and oldest:
+    if since and oldest:  # Only a reader that skips history can have left out earlier notifications.
         oldest = _skipped_before(oldest, namespace_id) + oldest
     for notification in oldest:
         head.position += 1
@@ -90,7 +91,8 @@ def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
 def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[Notification]:
     """Returns the notifications of the batch's gids that are older than the batch and have no position.
 
-    A download's status changes must stay in order, so these must get their positions before the batch does.
+    These must get their positions before the batch does, to keep each download (gid) in order. Otherwise a reader of
+    the whole history could see a download's COMPLETE first, and its earlier DOWNLOADING afterwards.
     """
     of_gids = Notification.objects.filter(namespace_id=namespace_id, gid__in={change.gid for change in batch})
     # Position and id are compared in Python. In SQL, they could lead to an index scan of the namespace's whole history.

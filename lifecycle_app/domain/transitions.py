@@ -1,16 +1,17 @@
-"""Changes the state of an operation intent. No other module does.
+"""Changes the state of a download's *intent*, its authoritative record. No other module does.
 
-The caller has locked the intent in this transaction. Each update is still guarded by id, generation and the state that
-was read, its row count is checked, and a change of state writes an audit entry.
+The caller has locked the intent in this transaction. Each update is still guarded by the operation id and the state
+that were read, and its row count is checked. Every change of state writes an audit entry.
 
-An intent is the authoritative record of a download, and its *row* (a `LifecycleTask`) is what callers see. A
-*generation* is one life of the download, from creation to deletion. A DELETED intent is a *tombstone*.
+The functions follow the life of a download, which an integer *gid* identifies:
 
-A *gid* is the integer that identifies a download. The *upstream* is the external service that downloads are submitted
-to. A row is a *placeholder* until the upstream has accepted it. To *announce* a status is to store a notification.
+1. `reserve` creates the intent for the download's *row* (`LifecycleTask`), which has the status that callers see.
+2. Orbit submits the download to an external service, the *upstream*. `mark_submitted`, `mark_unknown` or `release`
+   records the outcome.
+3. A *storage node* is sent a command to fetch the files, and reports its progress. `ReportedRows` stores that.
+4. `mark_deleted` removes the row. The DELETED intent stays as a *tombstone*, so that a late report cannot revive it.
 
-A *storage node* is a machine that downloads and keeps the files. Orbit sends it *commands*, and it sends *reports* of
-each download's status and progress. An intent's `last_revision` is the newest revision number in those reports.
+A deleted gid can be requested again. That begins a new *generation* of the same intent, with a new operation id.
 """
 
 import json
@@ -84,7 +85,7 @@ def reserve(
     operation_id: str,
     owner: Owner,
 ) -> None:
-    """Starts a generation for a new placeholder row.
+    """Starts a generation for a new row, in the state RESERVED.
 
     If the gid has a tombstone, that intent is reused. Its old values are kept in the column `tombstone` until the
     outcome is certain, so that `release` can restore them.
@@ -108,7 +109,7 @@ def reserve(
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:
-    """Creates an intent for a locked row that predates intents. The row was already submitted and metered."""
+    """Creates the intent of an imported download, whose row is locked. It counts as submitted, and adds no usage."""
     return _insert(
         tx,
         task,
@@ -142,7 +143,7 @@ def mark_unknown(
 
 
 def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
-    """Removes a generation that certainly did not reach the upstream, and its placeholder row.
+    """Removes a generation that certainly did not reach the upstream, and its row.
 
     If there was a previous generation, its tombstone is restored.
     """
@@ -151,11 +152,13 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     _remove_task(intent)
     # The audit entry comes before the intent changes, because it refers to the generation being removed.
     write_audit(tx, intent, context, before=intent.state, after=None)
-    is_announced = intent.state == IntentState.UNKNOWN  # RESERVED and SUBMITTING are never announced.
+    # Subscribers are told of the release only if they know the generation. RESERVED and SUBMITTING notify nobody.
+    is_announced = intent.state == IntentState.UNKNOWN
     if is_announced:
         notifications.add(tx, [(intent, RELEASED)], is_release=True)
     if intent.tombstone is None:
-        _require_matched(_as_read(intent).delete()[0])
+        deleted_count, _by_model = _as_read(intent).delete()
+        _require_matched(deleted_count)
     else:
         previous = json.loads(intent.tombstone)
         update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **previous)
@@ -241,23 +244,31 @@ class ReportedRows:
 
     def write(self, tx: Tx, storage_node_id: str) -> None:
         """Writes the recorded changes and their notifications. Rows with the same change share a statement."""
-        # Primary keys of intents by (state, new revision or None), and of rows by (old status, new status, progress).
-        intents: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
-        tasks: defaultdict[tuple[str, str, int], list[str]] = defaultdict(list)
-        for intent, task, revision_before, status_before in self._rows.values():
-            new_revision = None if intent.last_revision == revision_before else intent.last_revision
-            intents[intent.state, new_revision].append(intent.pk)
-            tasks[status_before, task.status, task.progress].append(task.pk)
-        for (state, new_revision), keys in intents.items():
-            revision = {} if new_revision is None else {"last_revision": new_revision}
-            _update_all(OperationIntent.objects.filter(state=state), keys, updated_at=tx.now_us, **revision)
-        # The storage node has reported these downloads, so their commands need not be sent again.
-        settled = {"delivery": Delivery.SETTLED, "storage_node_id": storage_node_id, "updated_at": tx.now_us}
-        for (status_before, status, progress), keys in tasks.items():
-            as_read = LifecycleTask.objects.filter(status=status_before)
-            _update_all(as_read, keys, status=status, progress=progress, **settled)
+        self._write_intents(tx)
+        self._write_tasks(tx, storage_node_id)
         unchanged = {gid for gid, row in self._rows.items() if row.task.status == row.status_before}
         notifications.add(tx, self._notifications, unchanged_gids=unchanged)
+
+    def _write_intents(self, tx: Tx) -> None:
+        """Stores each intent's `updated_at`, and its `last_revision` (the newest report's number) if that changed."""
+        keys_by_change: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
+        for row in self._rows.values():
+            new_revision = None if row.intent.last_revision == row.revision_before else row.intent.last_revision
+            keys_by_change[row.intent.state, new_revision].append(row.intent.pk)
+        for (state, new_revision), keys in keys_by_change.items():
+            revision = {} if new_revision is None else {"last_revision": new_revision}
+            _update_all(OperationIntent.objects.filter(state=state), keys, updated_at=tx.now_us, **revision)
+
+    def _write_tasks(self, tx: Tx, storage_node_id: str) -> None:
+        """Stores each row's status and progress, and assigns it to the storage node that has reported it."""
+        keys_by_change: defaultdict[tuple[str, str, int], list[str]] = defaultdict(list)
+        for row in self._rows.values():
+            keys_by_change[row.status_before, row.task.status, row.task.progress].append(row.task.pk)
+        # The storage node has reported these downloads, so their commands need not be sent again.
+        settled = {"delivery": Delivery.SETTLED, "storage_node_id": storage_node_id, "updated_at": tx.now_us}
+        for (status_before, status, progress), keys in keys_by_change.items():
+            guarded_query = LifecycleTask.objects.filter(status=status_before)
+            _update_all(guarded_query, keys, status=status, progress=progress, **settled)
 
 
 def _insert(tx: Tx, task: LifecycleTask, context: AuditContext, **columns: Any) -> OperationIntent:
@@ -284,7 +295,7 @@ def _as_read(intent: OperationIntent) -> QuerySet[OperationIntent]:
 
 
 def _save(tx: Tx, row: OperationIntent | LifecycleTask, guarded_query: QuerySet[Any], columns: dict[str, Any]) -> None:
-    """Updates the row through the guarded query `guarded_query`, and then the object. Raises StaleGuard if it misses."""
+    """Updates the row through `guarded_query`, and then the object. Raises StaleGuard if it misses."""
     columns["updated_at"] = to_datetime(tx.now_us)
     _require_matched(guarded_query.update(**columns))
     for name, value in columns.items():

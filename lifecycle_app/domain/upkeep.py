@@ -14,7 +14,6 @@ its revision is not newer.
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 
 from django.conf import settings
 
@@ -45,15 +44,25 @@ def _delivered_notifications() -> retention.Kind:
     An undelivered notification is kept, and so are the later ones of its operation. Otherwise it would be the last that
     subscribers see, although its status is out of date.
     """
-    kind = partial(retention.expiring_by_age, "notifications", "orbit_notification", "notification_id", _retained_days)
-    # COUNT skips NULL, and `next_attempt_at` is NULL if there is nothing left to deliver.
+    # This is true if the row and all earlier ones of its operation are delivered. COUNT skips NULL, and
+    # `next_attempt_at` is NULL if there is nothing left to deliver.
     all_delivered = (
         "(SELECT COUNT(earlier.next_attempt_at) FROM orbit_notification earlier"
         " WHERE earlier.operation_id = orbit_notification.operation_id"
         " AND earlier.notification_id <= orbit_notification.notification_id) = 0"
     )
-    # MySQL's DELETE cannot read its own table, so only the query that finds the rows has the full condition.
-    return replace(kind(where="next_attempt_at IS NULL"), find=kind(where=all_delivered).find)
+    # A rule finds rows with one statement and deletes them with another. MySQL's DELETE cannot have a subquery on its
+    # own table. So the result finds rows by the full condition, and deletes them by a simpler one.
+    simple_rule = _old_notifications(where="next_attempt_at IS NULL")
+    full_rule = _old_notifications(where=all_delivered)
+    return replace(simple_rule, find=full_rule.find)
+
+
+def _old_notifications(*, where: str) -> retention.Kind:
+    """Returns a retention rule for the notifications that are old enough and meet the SQL condition."""
+    return retention.expiring_by_age(
+        "notifications", "orbit_notification", "notification_id", _retained_days, where=where
+    )
 
 
 def _retained_days() -> int:

@@ -1,14 +1,15 @@
-"""Models of operation intents and of the objects that callers see.
+"""The two records of a download, which an integer *gid* identifies.
 
-A gid is the integer that identifies a download. Its intent is the authoritative record, and stays as a tombstone after
-the download is deleted. The visible row is deleted with the files. Creating a deleted gid again begins a new generation
-of its intent. That generation keeps the old tombstone's values in the column `tombstone`, so that they can be put back
-if its submission does not take place.
+Orbit submits a download to an external service, the *upstream*, and a *storage node* then fetches and keeps the files.
+`OperationIntent` has the state of that process. It is *uncertain* until Orbit knows that the upstream has accepted.
+`LifecycleTask`, the *visible row*, has the name, status and progress that callers see.
 
-The *upstream* is the external service that downloads are submitted to. A *storage node* is a machine that downloads and
-keeps the files. An operation is *uncertain* until Orbit knows that the upstream accepted it. In the constraints,
-`exactly_when` requires a column to be set if and only if the condition holds, and `only_when` requires NULL unless it
-holds.
+The visible row is deleted with the files, but the intent stays as a *tombstone*. Requesting the gid again reuses the
+intent for a new *generation*. The column `tombstone` then keeps the old values, so that they can be put back if the new
+submission does not take place.
+
+In the constraints, `exactly_when` requires a column to be set if and only if the condition holds. `only_when` requires
+NULL unless it holds.
 """
 
 from typing import Self, TypeVar

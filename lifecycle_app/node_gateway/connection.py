@@ -1,13 +1,12 @@
-"""Serves one storage node's connection: feeds the protocol session, handles its events and sends its output.
+"""Serves the connection of one *storage node*, a machine that downloads and keeps files.
 
-A *storage node* is a machine that downloads and keeps files. It sends *reports* on its downloads, and receives
-*commands* to download or delete something. It connects over TCP or a WebSocket.
+The transport, TCP or a WebSocket, passes the received bytes to `feed`. The connection's own task, `run`, gives them to
+the *session* (`NodeSession`), which is the protocol's state machine and does no I/O. The session returns events, such
+as the node's identity or a *report* on its downloads. `run` handles each event, and then sends the session's output. So
+the next frame is read only after the previous report was committed and acknowledged.
 
-One asyncio task handles a connection sequentially, so the next frame is read only after the previous report was
-committed and acknowledged. Only commands and requests to close arrive from outside that task.
-
-The *session* (`NodeSession`) is the protocol's state machine, without I/O. Its methods, including `close`, return the
-events that they cause.
+The *gateway* tracks all connections of this process. From any thread, it calls `deliver` with *commands* to download or
+delete something, and `close` to end the connection.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ class NodeConnection:
         self._transport = transport
         self._principal = principal
         self.peer = transport.peer
-        self.namespace_id = None if principal is None else principal.namespace_id  # where the transport knows it
+        self.namespace_id = None if principal is None else principal.namespace_id  # for `NodeGateway.admit`
         self._application_id: str | None = None  # set once the identity frame is authenticated
         self._session = NodeSession(
             site_name=gateway.owner.node_id, now=time.monotonic(), whole_messages=whole_messages
@@ -81,7 +80,7 @@ class NodeConnection:
         self.has_unsent_commands = False  # While this is true, the gateway delivers no further commands.
         self._close_event: Closed | None = None  # why this side ended the connection; None if it has not
         self._has_run_ended = False  # After `run`, nothing reads the inbox.
-        self.is_closing = False  # `close` was called, although the event loop may not have acted on it yet.
+        self.is_closing = False  # `close` was called, so the gateway no longer counts it for its namespace.
         self._tasks: set[asyncio.Task[None]] = set()
         self.connected: Connected | None = None  # the node's identity, once it is authenticated and recorded
 
@@ -104,10 +103,13 @@ class NodeConnection:
         self._spawn_threadsafe(lambda: self._send_commands(commands))
 
     def close(self, reason: CloseReason, detail: str) -> None:
+        """Asks the event loop to end the connection, and returns at once."""
         self.is_closing = True
         self._spawn_threadsafe(lambda: self._end(reason, detail))
 
     def _spawn_threadsafe(self, act: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Runs `act` as a new task in the connection's event loop."""
+
         def begin() -> None:
             task = self._loop.create_task(act())
             self._tasks.add(task)  # the event loop keeps only weak references to tasks
@@ -194,6 +196,7 @@ class NodeConnection:
         return self._session.accept(now=time.monotonic())
 
     async def _negotiated(self, connected: Connected, protocol: StorageProtocol) -> list[Event]:
+        """Records the protocol version, or closes the session if the node has opened a newer connection meanwhile."""
         try:
             is_current_connection = await self._run(lambda: storage_nodes.negotiated(connected, protocol))
         except UNAVAILABLE_ERRORS:
@@ -212,6 +215,7 @@ class NodeConnection:
             self._session.acknowledge(report_id=report.report_id, result=result)
 
     async def _send_commands(self, commands: Sequence[Command]) -> None:
+        """Writes the commands, unless the session has closed, and then lets the gateway deliver more."""
         if self.protocol is not None:
             for command in commands:
                 self._session.command(command)
@@ -245,7 +249,7 @@ class NodeConnection:
             self._inbox.get_nowait()  # unblocks `feed`, because the inbox is no longer read
         closed = self._close_event
         reason, detail = (None, "the storage node disconnected") if closed is None else (closed.reason, closed.detail)
-        # The session only has to stop. Its event is discarded, so the substitute reason is never seen.
+        # `close` requires a reason even if the node has left. Its event is discarded, so nobody sees PROTOCOL.
         self._session.close(reason or CloseReason.PROTOCOL, detail)
         await self._transport.close(reason, detail)
         telemetry.node_closed(self._name, self.peer, reason, detail)

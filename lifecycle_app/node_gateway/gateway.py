@@ -1,11 +1,11 @@
-"""Tracks the storage nodes that are connected to this process, and delivers commands to them.
+"""Tracks the connections of *storage nodes*, the machines that download and keep files, and sends them commands.
 
-There is one gateway per process, for both TCP and WebSocket. From the first connection on, a thread polls twice a
-second for commands that any process committed, and immediately after a commit in this process.
+There is one gateway per process, for both TCP and WebSocket. A transport calls `admit` for a new connection, and
+`ended` when it is over. Once the node has authenticated, its connection calls `register`, and is then *identified*.
 
-A *storage node* is a machine that downloads and keeps the files. A *command* tells it to download or delete something.
-A connection is *identified* once its node has authenticated, and then has a `Connected` record. The *startup recovery*
-resolves the submissions that crashed servers left open.
+A *command* tells a node to download or delete something, and any server can commit one. So from the first connection
+on, a thread polls for commands twice a second, and immediately after a commit in this process. The same thread closes
+the connections that were replaced or have lost their credential.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ TOO_MANY = "too many connections"
 class NodeGateway:
     """The storage node connections of this process, with the thread that delivers their commands.
 
-    Call `open()` after the startup recovery of intents has run, even if it failed. `order` enforces that.
+    Call `open()` after the startup recovery, which resolves the downloads that crashed servers left open, has been
+    tried. `order` enforces that. `owner` is the identity of this process, and `load` says whether it is overloaded.
     """
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
@@ -83,9 +84,11 @@ class NodeGateway:
     def admit(self, connection: NodeConnection) -> bool:
         """Whether another connection may be opened. If so, the caller must call `ended` later.
 
-        At the limit, the oldest unauthenticated connection is closed, so that such connections cannot lock storage
-        nodes out. If all are authenticated, the new connection is admitted, and `register` later closes one of the
-        namespace that has the most. If the new connection is known to belong to that namespace, it is rejected now.
+        At the limit, neither anonymous clients nor one namespace may lock other storage nodes out:
+
+        - If a connection has not authenticated yet, the oldest such connection is closed to make room.
+        - Otherwise the namespace with the most connections must give one up. If the new connection is known to belong
+          to that namespace, it is rejected now. If not, it is admitted, and `register` makes room later.
         """
         with self._lock:
             excess = len(self._open) - self.connections_max
@@ -93,7 +96,7 @@ class NodeGateway:
                 anonymous = self._oldest_unauthenticated()
                 # A closed connection keeps its file descriptor briefly, and a flood must not use up the spare ones.
                 too_many_closing = excess >= limits.CLOSING_CONNECTIONS_MAX
-                if too_many_closing or (anonymous is None and self._has_most(connection.namespace_id)):
+                if too_many_closing or (anonymous is None and self._would_be_largest(connection.namespace_id)):
                     telemetry.node_closed(None, connection.peer, CloseReason.TRY_LATER, TOO_MANY)
                     return False
                 if anonymous is not None:
@@ -109,15 +112,18 @@ class NodeGateway:
         return None
 
     def _by_namespace(self) -> dict[str, list[NodeConnection]]:
-        """The identified connections, oldest first."""
+        """Groups the identified connections that are not closing by namespace, oldest first."""
         found: dict[str, list[NodeConnection]] = defaultdict(list)
         for connection in self._open:
             if connection.connected is not None and not connection.is_closing:
                 found[connection.connected.namespace_id].append(connection)
         return found
 
-    def _has_most(self, namespace_id: str | None) -> bool:
-        """Whether this namespace, with one more connection, would have at least as many as any other."""
+    def _would_be_largest(self, namespace_id: str | None) -> bool:
+        """Whether this namespace, with one more connection, would have at least as many as any other.
+
+        It is False for None: the namespace of a TCP connection is not known until its node authenticates.
+        """
         groups = self._by_namespace()
         return namespace_id is not None and len(groups[namespace_id]) + 1 >= max(map(len, groups.values()))
 
@@ -126,21 +132,25 @@ class NodeGateway:
             self._open.pop(connection, None)
 
     def register(self, connected: Connected, connection: NodeConnection) -> None:
-        """Records that a connection was authenticated, and closes an older one of the same storage node.
-
-        Beyond the limit, it closes the newest connection of the namespace that has the most, which may be this one.
-        """
+        """Records that a connection was authenticated, and closes an older one of the same storage node."""
         with self._lock:
             if older := self._identified.get(connected.storage_node_id):
                 _connected, older_connection = older
                 older_connection.close(*REPLACED)
             self._identified[connected.storage_node_id] = connected, connection
-            groups = list(self._by_namespace().values())
-            if sum(map(len, groups)) > self.connections_max:
-                most = max(map(len, groups))
-                newest = [group[-1] for group in groups if len(group) == most]
-                to_close = connection if connection in newest else newest[0]
-                to_close.close(CloseReason.TRY_LATER, TOO_MANY)
+            self._close_one_if_over_limit(connection)
+
+    def _close_one_if_over_limit(self, newcomer: NodeConnection) -> None:
+        """Closes the newest connection of the namespace that has the most, if there are too many. Hold the lock.
+
+        If several namespaces tie, `newcomer` is closed in preference to an established connection.
+        """
+        groups = list(self._by_namespace().values())
+        if sum(map(len, groups)) > self.connections_max:
+            largest_size = max(map(len, groups))
+            candidates = [group[-1] for group in groups if len(group) == largest_size]
+            to_close = newcomer if newcomer in candidates else candidates[0]
+            to_close.close(CloseReason.TRY_LATER, TOO_MANY)
 
     def unregister(self, connected: Connected, connection: NodeConnection) -> None:
         with self._lock:
@@ -173,8 +183,8 @@ class NodeGateway:
         self._delivery_needed.wait()
         checked_at = 0.0  # long ago, so that the first round checks
         while not self._stopping.is_set():
-            # Each new connection sets DELIVER, and each scan covers all connections. That is too costly under overload,
-            # so the thread then ignores DELIVER and waits for the whole interval.
+            # DELIVER starts a round early. Each new connection sets it, and each round covers all connections. That is
+            # too costly under overload, so the thread then sleeps for the whole interval unless the gateway stops.
             wakeup = self._stopping if self._load.is_heavy else wakeups.DELIVER
             wakeup.wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()

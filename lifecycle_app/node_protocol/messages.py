@@ -1,12 +1,14 @@
-"""Messages of the node protocol v2: what each frame type carries.
+"""Encodes the messages that Orbit sends to storage nodes, and parses the ones that it receives.
 
-A *node* here is a storage node, a machine that downloads and keeps files. A *gid* is the integer that identifies a
-download. An *operation id* identifies one submission of it. A *legacy* node speaks the protocol before v2, which calls
-a download a gallery. A `JsonNode` is unrelated: it is one value in a parsed JSON document.
+A *storage node* is a machine that downloads and keeps files. After the two sides have exchanged their identities and
+versions, Orbit sends *commands*, and the node sends *reports*. Both name a download by an integer, its *gid*. The
+protocol's own names call a download a gallery.
 
-Legacy nodes reject unknown fields, so no field may be added to the frame types that they know (0 to 9). The server
-ignores unknown fields, because other node implementations add their own state to an entry. It does reject a known name
-with a different spelling (`operationIDs`), because ignoring that would acknowledge a report that was not understood.
+Version 2 adds acknowledgements, and an *operation id* that tells two requests for one gid apart. A *legacy* node speaks
+the earlier protocol and rejects unknown fields, so no field may be added to the frame types that it knows (0 to 9).
+
+The server ignores unknown fields, because other node implementations add their own state to an entry. It does reject a
+known name with a different spelling (`operationIDs`), or it would acknowledge a report that it has not understood.
 """
 
 import json

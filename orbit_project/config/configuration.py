@@ -1,6 +1,10 @@
 """Defines every `ORBIT_…` setting: name, type, default, unit, range, and whether it is a secret.
 
 `load(environ)` gives one frozen `Configuration`, or raises `ConfigurationError` with everything that is wrong at once.
+
+Each field of `Configuration` declares one setting. `VARIABLES` is derived from those fields, and `RELATIONS` has the
+rules that involve several settings. `load` parses the variables, adds the defaults and checks the relations.
+
 Django is not imported here. The rest of the code reads `django.conf.settings.ORBIT` and never `os.environ`.
 """
 
@@ -462,14 +466,27 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 
 
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
-    """Add the defaults, and check that nothing required is missing and that the relations hold."""
+    """Builds and checks the configuration from the parsed variables `given`. Raises ConfigurationError.
+
+    `overrides` take precedence over `given`, but do not count as set by the environment.
+    """
+    configuration = _with_defaults(given, overrides)
+    _require_mandatory_settings(configuration)
+    if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
+        problems = [_problem(relation.name, relation.expected, relation.found(configuration)) for relation in broken]
+        raise ConfigurationError("\n".join(problems))
+    return configuration
+
+
+def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Configuration:
+    """Fills in the fixed defaults, and then those that depend on other settings. A missing required value is None."""
     defaults = {variable.attribute: variable.default_value for variable in VARIABLES}
     # These periods apply to succeeded tasks too, so their defaults must not be shorter than ORBIT_RETAIN_SUCCEEDED.
     for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):
         defaults[period] = max(defaults[period], given.get("retain_succeeded_days", 0))
     known = {**defaults, **given, **overrides}
     address, debug = known["http_addr"], known["debug"]
-    derived = {  # the defaults that depend on other settings
+    derived = {
         "database_url": parse_database_url(DEFAULT_DATABASE_URL) if debug else None,
         "secret_key": DEBUG_SECRET_KEY if debug else None,
         "allowed_hosts": LOOPBACK_HOSTS if address.is_loopback else None,
@@ -480,7 +497,12 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
         ),
     }
     # Later entries win. `given` and `overrides` are repeated so that they also take precedence over `derived`.
-    configuration = Configuration(**{**known, **derived, **given, **overrides}, given=given)
+    return Configuration(**{**known, **derived, **given, **overrides}, given=given)
+
+
+def _require_mandatory_settings(configuration: Configuration) -> None:
+    """Raises ConfigurationError for the settings that are not set and have no default in this configuration."""
+    address = configuration.http_addr
     required = {
         "ORBIT_DATABASE_URL": f"{values.DATABASE_URL.expected} (required unless ORBIT_DEBUG is 1)",
         "ORBIT_SECRET_KEY": "a random string of at least 32 characters (required unless ORBIT_DEBUG is 1)",
@@ -489,16 +511,13 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     missing = [name for name in required if getattr(configuration, BY_NAME[name].attribute) is None]
     if missing:
         raise ConfigurationError("\n".join(_problem(name, required[name], "nothing") for name in missing))
-    if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
-        problems = [_problem(relation.name, relation.expected, relation.found(configuration)) for relation in broken]
-        raise ConfigurationError("\n".join(problems))
-    return configuration
 
 
 def default_node_id(address: Address) -> str:
     """Host name and bind address; a long host name is truncated so that the address stays whole."""
     host_port = str(address)
-    return f"{socket.gethostname()[: NODE_ID_LENGTH_MAX - PROCESS_LENGTH - len(host_port) - 1]}/{host_port}"
+    host_name_length_max = NODE_ID_LENGTH_MAX - PROCESS_LENGTH - len(host_port) - len("/")
+    return f"{socket.gethostname()[:host_name_length_max]}/{host_port}"
 
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:

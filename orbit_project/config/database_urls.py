@@ -119,7 +119,8 @@ def _parse_sqlite(after_scheme: str) -> DatabaseUrl:
 
 
 def _parse_mysql(value: str) -> DatabaseUrl:
-    # The messages of urllib quote parts of the URL, which may be parts of the password.
+    """Parses a whole MySQL URL. It may omit the user and host if it names an option file, which can supply them."""
+    # The errors of urllib are replaced, because they quote parts of the URL, which may be parts of the password.
     try:
         parts = urlsplit(value)
     except ValueError:
@@ -170,6 +171,7 @@ def _check_tls_options(options: dict[str, str]) -> None:
 
 
 def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
+    """Parses the URL as libpq would. It may name several hosts, a Unix socket, or a `service` instead of a database."""
     parts = _POSTGRESQL_URL.fullmatch(after_scheme)
     # An @ before the query's first = suggests that an unencoded ? in the password was taken for the query's start.
     if parts is None or re.match(r"[^=]*@", parts["query"] or ""):
@@ -187,7 +189,9 @@ def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
     hosts, ports = options.pop("host", hosts), options.pop("port", ports)
     if not all(re.fullmatch(r"[0-9]{0,5}", port) and int(port or 0) <= 65535 for port in ports.split(",")):
         raise InvalidValue(_PORT_ADVICE)
-    if re.search(r"[,/@]", hosts + ports):  # Several hosts, or a socket (/path or @name), stay in the options.
+    # `DatabaseUrl` has fields for one TCP address. Several hosts, or a socket (/path or @name), stay in the options.
+    is_list_or_socket = re.search(r"[,/@]", hosts + ports) is not None
+    if is_list_or_socket:
         address = [(key, text) for key, text in (("host", hosts), ("port", ports)) if text.strip(",")]
         return DatabaseUrl("postgresql", name, user, password, options=(*address, *options.items()))
     return DatabaseUrl("postgresql", name, user, password, hosts, int(ports) if ports else None, tuple(options.items()))
@@ -206,6 +210,7 @@ def _parse_postgresql_hosts(text: str) -> tuple[str, str]:
 
 
 def _parse_postgresql_options(query: str) -> dict[str, str]:
+    """Returns the query's options by name. Like libpq, it reads `ssl=true` as `sslmode=require`."""
     options: dict[str, str] = {}
     for pair in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):  # For libpq, + is not a space.
         name, text = ("sslmode", "require") if pair == ("ssl", "true") else pair

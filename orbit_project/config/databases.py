@@ -80,9 +80,12 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
         }
     if url.engine == "postgresql":
         return {**common, **_postgresql_settings(url)}
-    option = url.option  # What follows is for MySQL and MariaDB.
+    return {**common, **_mysql_settings(url)}
+
+
+def _mysql_settings(url: DatabaseUrl) -> dict[str, Any]:
+    option = url.option
     return {
-        **common,
         "ENGINE": "tasks_app.databases.mysql",
         "NAME": url.name,
         "USER": url.user,
@@ -106,7 +109,8 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
 
 
 def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
-    option = url.option  # a copy, so `url.option` below still has the host after it is popped here
+    option = url.option  # a copy, from which the host and port are removed below
+    has_several_hosts = "," in option.get("host", "")
     return {
         "ENGINE": "tasks_app.databases.postgresql",
         "NAME": url.name,
@@ -124,7 +128,7 @@ def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
             "keepalives_interval": 1,
             "tcp_user_timeout": time_limits.PEER_SILENCE_SECONDS * 1000,
             # Of several hosts, libpq would otherwise take the first that answers, even if it is a standby.
-            **({"target_session_attrs": "read-write"} if "," in url.option.get("host", "") else {}),
+            **({"target_session_attrs": "read-write"} if has_several_hosts else {}),
             **option,
         },
     }
@@ -136,10 +140,11 @@ def _tls_options(url: DatabaseUrl) -> dict[str, Any]:
     if url.ssl_mode is None:
         return {"ssl": cipher} if cipher else {}
     files = {name.removeprefix("ssl_"): path for name, path in url.options if name in TLS_FILE_OPTIONS}
-    if url.ssl_mode in VERIFYING_SSL_MODES and files.keys().isdisjoint({"ca", "capath"}):
+    names_authority = "ca" in files or "capath" in files
+    if url.ssl_mode in VERIFYING_SSL_MODES and not names_authority:
         files |= _system_authorities()
-    # With MariaDB Connector/C, mysqlclient passes PREFERRED on as "no TLS" unless a file is given. That library's
-    # REQUIRED is what PREFERRED means elsewhere: it uses TLS if the server offers it.
+    # PREFERRED should use TLS if the server offers it. If mysqlclient is built with MariaDB Connector/C, it uses no TLS
+    # in that mode unless a file is given. In that library, REQUIRED has the wanted meaning.
     mode = "REQUIRED" if url.ssl_mode == "PREFERRED" and _uses_mariadb_connector() else url.ssl_mode
     return {"ssl_mode": mode, **({"ssl": files | cipher} if files or cipher else {})}
 

@@ -18,13 +18,13 @@ def service_links(environ: Mapping[str, str]) -> set[str]:
     """
     ports = [name for name, value in environ.items() if name.endswith("_PORT") and value.startswith(_LINK_SCHEMES)]
     prefixes = {name.removesuffix("PORT") for name in ports}
-    # A name qualifies if it can be split, after any underscore, into one of the prefixes and a link's suffix.
-    return {
-        name
-        for name in environ
-        for separator in re.finditer("_", name)
-        if name[: separator.end()] in prefixes and _LINK_SUFFIX.fullmatch(name, separator.end())
-    }
+    return {name for name in environ if _is_link_variable(name, prefixes)}
+
+
+def _is_link_variable(name: str, prefixes: set[str]) -> bool:
+    """Whether `name` can be split, after any underscore, into one of the services' prefixes and a link's suffix."""
+    splits = [underscore.end() for underscore in re.finditer("_", name)]
+    return any(name[:split] in prefixes and _LINK_SUFFIX.fullmatch(name, split) for split in splits)
 
 
 def instance_name(environ: Mapping[str, str]) -> str | None:

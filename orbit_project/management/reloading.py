@@ -36,8 +36,8 @@ def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], No
         autoreload.run_with_reloader(autoreload.raise_last_exception)  # prints the error, and waits for a change
         return
     changed = threading.Event()
-    # `serve` starts the watcher's thread when it is ready, and returns when the node has stopped.
-    serve(threading.Thread(target=_stop_on_change, args=[changed], name="orbit-reloader", daemon=True).start)
+    watcher = threading.Thread(target=_stop_on_change, args=[changed], name="orbit-reloader", daemon=True)
+    serve(watcher.start)  # This returns when the node has stopped.
     if changed.is_set():
         sys.exit(RELOAD_STATUS)
 

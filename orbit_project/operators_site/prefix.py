@@ -38,7 +38,9 @@ class PrefixMiddleware:
         request.META["orbit.api_root"] = f"{prefix}/"
         # `with_own_cookies` calls the rest of the middleware, and renames the cookies of proxied or forwarded requests.
         try:
-            return self._respond_under(prefix, request) if prefix else with_own_cookies(request, self._get_response, "")
+            if prefix:
+                return self._respond_under(prefix, request)
+            return with_own_cookies(request, self._get_response, prefix="")
         finally:
             if request.META.get("SCRIPT_NAME"):
                 # Django keeps the prefix per thread, and this thread will serve other requests.
@@ -61,7 +63,7 @@ def set_language(request: HttpRequest) -> HttpResponse:
 
 
 def cache_key(key: str, key_prefix: str, version: int) -> str:
-    """Gives each prefix its own cache entries, because the theme's search caches links."""
+    """The cache's KEY_FUNCTION. It gives each prefix its own entries, because the theme's search caches links."""
     return f"{key_prefix}:{version}:{quote(get_script_prefix())}:{key}"
 
 

@@ -18,8 +18,9 @@ from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
 _ALWAYS_POLLED: Final = ("resource keys",)  # Every poll asks about this loop, because tasks wait for its work.
-# Only every tenth poll reads the table of sequences. A server knows of the rechecks that it has requested itself
-# (`recheck_expected`), so the read is for those that a stopped process or a management command has left.
+# A sequence's `recheck_at` asks the loop "resource keys" to look at it again. A server that writes this column sets
+# the event `recheck_expected`, and so needs no query to know. Only a recheck that a stopped process or a management
+# command has left must be found in the table, and every tenth poll is enough for that.
 _SEQUENCES_PERIOD: Final = 10
 
 
@@ -73,7 +74,10 @@ def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = T
 
 
 def _due_times(tx: Tx) -> list[tuple[str, str]]:
-    """Pairs a loop's name with a query for the time from which it has work. 0 means now, and NULL means never."""
+    """Pairs a loop's name with a query for the time from which it has work. 0 means now, and NULL means never.
+
+    A loop with several queries has work if any of them is due. A loop that is not listed is never idle.
+    """
     return [
         ("sweep", sweeps.next_sweep_sql(tx)),
         # Any task that waits for a child counts as work.

@@ -1,12 +1,11 @@
 """Receives and sends a server's PostgreSQL notifications, in one thread (docs/internals/decisions/notifications.md).
 
-A notification tells the other servers that this one has committed events, so that they need not poll while idle.
-`PollPace` decides how often this server polls the database. `trust_for(seconds)` lets it rely on notifications and poll
-less for that long, and `trust_for(0)` ends that.
+A notification tells the other servers that this one has committed events, so that they need not poll while idle. A
+server may rely on that only while notifications reach it, and while every live server sends them.
 
-Relying on them is safe only while they arrive and every live server sends them. So every few seconds the listener
-*probes*: if every live server has a listener, it sends itself a notification, the *echo*. Each echo that arrives renews
-the trust until the next one is due.
+The listener tests both conditions every few seconds, in a *probe*. If every live server has a listener, it sends itself
+a notification, the *echo*. When the echo arrives, it calls `PollPace.trust_for(seconds)`, which lets this server poll
+less until the next echo is due. If an echo is missing, the trust runs out. `trust_for(0)` ends it at once.
 """
 
 import asyncio
@@ -133,12 +132,16 @@ class Listener:
                     channel.notify(self._incarnation)
                 if time.monotonic() >= probe_at:
                     probe_at = time.monotonic() + PROBE_SECONDS
-                    # The count includes this listener. It is 0, and no echo is sent, if a live server has no listener.
-                    listener_count = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
-                    self._is_alone = listener_count == 1
-                    if not listener_count:
-                        self._in_loop(partial(self._pace.trust_for, 0))
+                    self._probe(channel)
                 self._deliver(set(subscription.receive()))
+
+    def _probe(self, channel: Channel) -> None:
+        """Sends the echo if every live server has a listener, and otherwise makes this server poll again."""
+        # The count includes this listener. It is 0, and no echo is sent, if a live server has no listener.
+        listener_count = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
+        self._is_alone = listener_count == 1
+        if not listener_count:
+            self._in_loop(partial(self._pace.trust_for, 0))
 
     def _deliver(self, payloads: set[str]) -> None:
         """Tells `PollPace` about the notifications and the echo among the received payloads."""

@@ -48,13 +48,12 @@ FOLDING_STOP_SECONDS = 3.0  # the same for closing the count parts and writing t
 def loops(load: Load = UNLOADED) -> list[Loop]:
     """Returns the loops of the maintenance role. A loop's step returns True if more work remains."""
     parents = ParentWaker()  # resumes the tasks that wait for their children
-    # Each lambda converts a job's result to "more work may remain", which is so after a full batch or a fired plan.
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
         Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),
-        Loop("resource keys", 1.0, lambda: recheck_resource_keys() + recheck_sequences() >= RECHECK_BATCH, load=load),
+        Loop("resource keys", 1.0, _recheck_keys_and_sequences, load=load),
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),
-        Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),
+        Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),  # Once a plan has fired, more may be due.
         Loop("webhooks", 1.0, Deliveries().step, load=load),
         Loop("erasure", 1.0, erase_due, load=load),
         Loop("bulk operations", 2.0, bulk_runner.step, load=load),
@@ -63,7 +62,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
         Loop("tags", 30.0, TagRowUpkeep().step, load=load),
-        Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
+        Loop("sessions", 60.0, _prune_sessions, load=load),
         # Retention pauses between its batches, so with `paces_itself` the loop does not limit their number.
         Loop("retention", 120.0, Retention().step, load=load, paces_itself=True),
     ]
@@ -104,7 +103,11 @@ def bookmarking(load: Load = UNLOADED) -> Loop:
 
 
 def catch_up(seconds: float) -> None:
-    """Runs the loops that a short-lived node may not have reached, until they have no work or the time is up."""
+    """Runs the slower maintenance jobs now, each in a thread, until they have no work or the time is up.
+
+    A node that lives only for a short run of a project's worker calls this before it stops. Its loops may not have
+    come round to these jobs yet.
+    """
     ends_at = time.monotonic() + seconds
     jobs: dict[str, Callable[[], bool | None]] = {
         "erasure": erase_due,
@@ -115,7 +118,7 @@ def catch_up(seconds: float) -> None:
         "observation": _observe,
         "statistics": StatisticsRefresh().step,
         "tags": TagRowUpkeep().step,
-        "sessions": lambda: sessions.prune() >= sessions.PRUNE_BATCH,
+        "sessions": _prune_sessions,
         "retention": Retention(lease_seconds=seconds).step,
     }
 
@@ -133,6 +136,16 @@ def catch_up(seconds: float) -> None:
         thread.start()
     for thread in threads:
         thread.join(max(0.0, ends_at - time.monotonic()))
+
+
+def _recheck_keys_and_sequences() -> bool:
+    """Runs one batch of the due rechecks of resource keys and of sequences. Returns whether more may remain."""
+    return recheck_resource_keys() + recheck_sequences() >= RECHECK_BATCH
+
+
+def _prune_sessions() -> bool:
+    """Deletes one batch of old worker sessions. Returns whether more may remain."""
+    return sessions.prune() >= sessions.PRUNE_BATCH
 
 
 def _deliver_webhooks() -> None:

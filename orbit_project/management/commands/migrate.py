@@ -1,4 +1,8 @@
-"""Django's `migrate`, made safe to run from many nodes at once and with timeouts that allow for large tables."""
+"""Django's `migrate`, made safe to run from many nodes at once and with timeouts that allow for large tables.
+
+A *migration lock* lets one process migrate at a time. A migration can also fail to lock its table, because running
+servers use it. The command then releases the migration lock, pauses, and tries again with the migrations that are left.
+"""
 
 import signal
 from collections.abc import Sequence
@@ -69,8 +73,7 @@ class Command(DjangoMigrate):
     ) -> None:
         """Retries a migration that could not lock a table.
 
-        The migration lock lets one process migrate at a time. It is released between tries, because servers of 1.9.0
-        and earlier need it to start.
+        The migration lock is released between tries, because servers of 1.9.0 and earlier need it to start.
         """
         self._chosen_verbosity = options["verbosity"]
         while not self._try_to_migrate(connection, waits, options):
@@ -80,6 +83,7 @@ class Command(DjangoMigrate):
             waits.pause(connection)
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
+        """Django calls this before and after each migration, to print the progress."""
         if action in ("apply_success", "unapply_success"):
             self.verbosity = self._chosen_verbosity  # Retries run at verbosity 0 until a migration succeeds.
         super().migration_progress_callback(action, migration, fake)
@@ -106,11 +110,14 @@ class Command(DjangoMigrate):
     def _wait_only_if_needed(
         self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
     ) -> None:
-        """Reports the wait for the migration lock, or raises _NothingToMigrate if this release has nothing to do.
+        """Reports the wait for the migration lock. `migration_lock` calls this if another process has the lock.
 
-        The process that holds the lock may be a later release, whose migration takes hours.
+        Raises _NothingToMigrate if this release has nothing to do. The other process may be a later release, whose
+        migration takes hours.
         """
-        if not (options["app_label"] or count_missing_migrations() or tables_without_innodb(connection)):
+        # With an app label, the user may be asking to reverse migrations, which is work even if none is missing.
+        may_have_work = options["app_label"] or count_missing_migrations() or tables_without_innodb(connection)
+        if not may_have_work:
             raise _NothingToMigrate
         waits.say("another process is migrating this database; waiting for it to finish")
 

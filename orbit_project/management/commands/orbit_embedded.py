@@ -1,7 +1,14 @@
 """`manage.py orbit_embedded`: the node that a Django project's `manage.py orbit` runs as its child process.
 
-It migrates, sets up the project's namespace and serves, all in one process. Its standard input is a socket, on which
-the parent sends one line of JSON:
+The node migrates its database, and reports the database's ID to the parent. The parent knows which database the
+project has used, so the node waits for the parent's answer, its *admission*. The node then sets up the project's
+namespace, and serves until the parent disconnects or dies.
+
+Two kinds of database need special care. A *copy* was duplicated from another database, and would run the original's
+tasks again unless it is confirmed first. A *restored* database comes from a backup, and lacks recent tasks.
+
+The node's standard input is a socket, on which the parent first sends one line of JSON, called `setup` below. A parent
+of an older release omits the keys that it does not know. Several keys say which of the node's lines it understands.
 
     restart     whether an earlier node of this parent has been ready
     listener    the file descriptor of the listening socket
@@ -18,7 +25,7 @@ the parent sends one line of JSON:
     last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
     obstacles   whether the parent understands the lines `obstacle` and `restored-copy`
 
-The node sends these lines. It stops when the socket is shut down or the parent dies.
+The node sends these lines:
 
     alive         every second; once the node serves, only if its event loop responds
     migrating …   before each migration, with its number, the total and its name
@@ -29,10 +36,6 @@ The node sends these lines. It stops when the socket is shut down or the parent 
     restored ID   instead of `database`, if the task `last_sent` is lost; `restored-copy ID` if it is also a copy
     ready         when it accepts requests
     login_refused with the database's message as JSON, if it keeps refusing the login; the parent should exit
-
-The parent may be of an older release, which omits the keys that it does not know. A *copy* is a database that was
-duplicated from another, and must be confirmed before a node uses it. *Admission* is the parent's answer that lets the
-node use the database.
 """
 
 import asyncio
@@ -112,15 +115,19 @@ class Command(BaseCommand):
             guard = _wait_for_admission(parent, setup)
             with parent.uninterrupted:
                 _set_up(setup)
-        watch_login(parent.report_refused_login)
+        watch_login(parent.report_refused_login)  # This is called if the database later keeps refusing the login.
         _trust_project(setup)
         guard.install()  # From now on, transactions are refused if the database is a copy or is being recovered.
         connection.close()
+        self._serve(parent, listener_descriptor=setup["listener"])
+
+    def _serve(self, parent: "Parent", *, listener_descriptor: int) -> None:
+        """Runs a node with all roles on the socket that the parent has opened, until `Parent.watch` stops it."""
         try:
             start_tracing_if_enabled()
         except CommandError as error:  # The OTEL_ variables may be meant for the project alone.
             self.stderr.write(f"the node does not export traces: {error}")
-        listener = socket.socket(fileno=setup["listener"])
+        listener = socket.socket(fileno=listener_descriptor)
         node = compose(ROLES, is_multiprocess=False)
         with pooling(settings.ORBIT.database_connections or EMBEDDED_DATABASE_CONNECTIONS) as pool:
             assert pool is not None
@@ -133,28 +140,34 @@ def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
 
     Returns the guard against running on an unconfirmed copy, for the caller to install.
     """
-    # Only a production database gets the mark by which copies are detected, so developers can copy their folder.
-    guard = CopyGuard(setup.get("old_keys", ()), adopts="tenant" in setup)
+    is_production = "tenant" in setup
+    understands_copy = "old_keys" in setup
+    understands_obstacles = setup.get("obstacles")
+    understands_database = setup.get("reports")
+
+    # With `adopts`, the database gets the fingerprint by which its copies are detected. A development database gets
+    # none, so that developers can copy their folder.
+    guard = CopyGuard(setup.get("old_keys", ()), adopts=is_production)
     own_id = database_id()
     is_copy = guard.is_copy()
     is_restored = bool(setup.get("last_sent")) and has_lost(setup["last_sent"])
     # Obstacles are reported before the database's id, or the project would record a database that it cannot use.
     obstacles = _obstacles(setup, is_copy=is_copy)
-    if obstacles and not setup.get("obstacles"):
+    if obstacles and not understands_obstacles:
         raise CommandError("\n".join(obstacles))
     for obstacle in obstacles:
         parent.report_obstacle(obstacle)
     if is_copy:
-        if "old_keys" not in setup:
+        if not understands_copy:
             raise CommandError(
                 f"the database is a copy; to use it, run `manage.py orbit_server orbit_confirm_copy {own_id}`"
             )
-        kind = "restored-copy" if is_restored and setup.get("obstacles") else "copy"
+        kind = "restored-copy" if is_restored and understands_obstacles else "copy"
         parent.wait_for_admission(f"{kind} {own_id}")
         guard.confirm(own_id)
     elif is_restored:
         parent.wait_for_admission(f"restored {own_id}")
-    elif setup.get("reports"):
+    elif understands_database:
         parent.wait_for_admission(f"database {own_id}")
     with as_command_errors():
         guard.require_original()
@@ -163,9 +176,10 @@ def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
 
 @contextmanager
 def _explaining_failure(parent: "Parent", *, is_restart: bool) -> Iterator[None]:
-    """Turns a database error into a CommandError. After a restart, also reports a lasting refusal of the login.
+    """Turns a database error into a CommandError, and tells the parent if the database keeps refusing the login.
 
-    The parent gives up if its first server fails, but without that report would restart later ones forever.
+    Only a restarted node tells the parent. If the first node fails, the parent gives up anyway. It restarts later
+    nodes, however, and would do so forever with a wrong password.
     """
     try:
         yield
@@ -178,7 +192,7 @@ def _explaining_failure(parent: "Parent", *, is_restart: bool) -> Iterator[None]
 
 
 def _obstacles(setup: dict[str, Any], *, is_copy: bool) -> list[str]:
-    """What would stop a production node even if its database were confirmed."""
+    """Returns the reasons why a production node could not serve, even if the parent admitted it to the database."""
     if "tenant" not in setup:
         return []
     tenant = setup["tenant"]
@@ -223,7 +237,11 @@ def _trust_project(setup: dict[str, Any]) -> None:
 
 
 class Parent:
-    """Reports to the parent. Ends this process when the parent asks or dies, but not while `uninterrupted` is held."""
+    """The connection to the parent process. It sends the reports, and ends this process when the parent is gone.
+
+    The main thread holds the lock `uninterrupted` during work that must not be cut off, such as a migration. The exit
+    waits for that lock. With `is_burst`, the node is short-lived, and does its due maintenance before it stops.
+    """
 
     def __init__(self, pid: int, *, shows_progress: bool, is_burst: bool = False) -> None:
         self.uninterrupted = threading.Lock()
@@ -316,11 +334,13 @@ class UninterruptedMigrate(Migrate):
         pre_migrate.connect(self._count)
 
     def _count(self, plan: Sized, **kwargs: object) -> None:
+        """Receives `pre_migrate`, and counts the migrations for the progress lines."""
         self._total = self._applied + len(plan)  # The plan of a retry contains only what is left.
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
+        """Holds `uninterrupted` while a migration runs. Django calls this before and after each migration."""
         if action == "apply_start":
-            self._allow_exit()  # A migration that could not lock its table starts again without having succeeded.
+            self._allow_exit()  # The lock may still be held if the previous try failed, and so reported no success.
             if self._parent.has_disconnected:
                 raise SystemExit(0)
             self._parent.report_progress(f"migrating {self._applied + 1} {self._total} {migration}")

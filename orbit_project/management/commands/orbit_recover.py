@@ -1,10 +1,14 @@
 """`manage.py orbit_recover`: makes a database that was restored from a backup safe to use.
 
-The command first collects *objections*, the reasons why it must not run, and reports them together. It then passes the
-outbox entries whose tasks the backup lacks to `tasks_app.domain.recovery`, and prints the report.
+A backup lacks the tasks that were accepted after it, and does not show which of its own tasks have run since. The
+projects' outboxes still have the entries of the lost tasks. The command takes three steps:
 
-A *copy* is a database that was duplicated from another, its *original*. A task's *fate* is what the recovery does with
-it. The exit status is 2 for most objections, and 3 if some tasks could not be recovered.
+1. It collects *objections*, the reasons why it must not run, and reports them together. Most exit with status 2.
+2. It passes the entries of the lost tasks to `tasks_app.domain.recovery`, which decides each affected task's *fate*.
+3. It prints the report. The exit status is 3 if some tasks could not be recovered.
+
+A backup that was loaded in a new place counts as a *copy* of the *original* database. The recovery confirms the copy,
+so that servers may use it.
 """
 
 import argparse
@@ -72,7 +76,8 @@ class Command(ServerCommand):
             metavar="APPLICATION/NAMESPACE=FILE",
             help="a file from a project's `manage.py orbit_recover --export`; can be repeated",
         )
-        # A project's own orbit_recover passes these.
+        # A project's own orbit_recover passes these: the ID of the Orbit database that the project expects, and the ID
+        # of the project's own database if that is a copy.
         parser.add_argument("--database-id", help=argparse.SUPPRESS)
         parser.add_argument("--project-copy-id", help=argparse.SUPPRESS)
 
@@ -93,13 +98,8 @@ class Command(ServerCommand):
             objections += _objections_to_stop(stopped_at, last=Attempt.objects.order_by("pk").last())
             outboxes = [(config.namespace, Outbox(config).export()) for config in settings.ORBIT.outboxes]
             outboxes += [(namespace, _read_file(path)) for namespace, path in options["outbox"]]
-            lost: list[Entry] = []
-            for outbox in outboxes:
-                try:
-                    lost += lost_tasks.missing(_entries(*outbox))
-                except CommandError as objection:
-                    objections.append(objection)
-            _refuse_if_any(objections)
+            lost, objections_to_outboxes = _find_lost_entries(outboxes)
+            _refuse_if_any([*objections, *objections_to_outboxes])
             report = recovery.recover(lost, stopped_at=stopped_at, again=again, dry_run=dry_run)
         if is_copy:
             copies = "Orbit's database and the project's" if options["project_copy_id"] else "Orbit's database"
@@ -107,6 +107,23 @@ class Command(ServerCommand):
         self.stdout.write("\n".join(_lines(report, [namespace for namespace, _ in outboxes], dry_run=dry_run)))
         if report.failures:
             raise CommandError("\n  ".join(["these cannot be recovered:", *report.failures]), returncode=3)
+
+
+def _find_lost_entries(
+    outboxes: Iterable[tuple[str, Iterable[ExportedEntry]]],
+) -> tuple[list[Entry], list[CommandError]]:
+    """Returns the entries whose tasks the backup lacks, and an objection for each outbox that cannot be used.
+
+    Each outbox is given as its `application/namespace` and its entries.
+    """
+    lost: list[Entry] = []
+    objections: list[CommandError] = []
+    for name, exported in outboxes:
+        try:
+            lost += lost_tasks.missing(_entries(name, exported))
+        except CommandError as objection:
+            objections.append(objection)
+    return lost, objections
 
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
@@ -159,7 +176,8 @@ def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
 def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError]:
     """Objects if the project's database is a copy, or its outbox is not the one that the namespace knows.
 
-    Only an original of Orbit's database gets this check, which protects it from a project in another environment.
+    This check is for an Orbit database that is not a copy. It keeps a staging project, for example, from recovering its
+    tasks into the production database.
     """
     if project_copy_id is not None:
         yield CommandError(

@@ -1,12 +1,13 @@
-"""Identifies the caller whose share of the threads a request uses: its application, or else its address.
+"""Finds out who has sent a request, before the request takes a thread.
 
-Each caller may use only a share of a thread pool, and its *pool key* (the application's ID or the address) names that
-share. A *tenant* is an application.
+Each caller may use only a share of a thread pool, and a *pool key* names that share. The key is the application's ID
+for a valid bearer token, and otherwise the client's address.
 
-The bearer token identifies the application before Django runs. An unknown token is looked up once, on the share of its
-address, however many requests carry it. Invalid tokens therefore use no tenant's share, and a tenant's first request
-does not wait behind another tenant's flood. A token in use is refreshed periodically in the background, so a revoked
-token is soon treated as anonymous.
+Checking a token needs the database, and so a thread. The results are therefore cached. An unknown token is looked up
+once, however many requests carry it, and the lookup uses the share of the client's address. So invalid tokens use no
+application's share, and an application's first request does not wait behind another application's flood.
+
+A token in use is looked up again periodically in the background, so a revoked token is soon treated as anonymous.
 """
 
 import asyncio

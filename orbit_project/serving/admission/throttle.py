@@ -1,25 +1,29 @@
 """Throttles the callers that overload a node, so that other callers still get prompt responses.
 
-A *caller* is an application, which is also called a *tenant*, or the address of a client without a valid token. A *job*
-is one piece of its work, of some `Kind`. A *check* measures how late the event loop runs a timer. A *share* is a
-fraction of one processor, and is infinite while there is no limit. `Load` tells the rest of the server the result.
+A *caller* is an application (a *tenant*), or the address of a client without a valid token. Fair thread pools are not
+enough in one Python process, because a busy caller's running work competes with all other work for the GIL. So its
+work waits here, before it starts. The throttle has two halves.
 
-Fair scheduling is not enough in one Python process, because a busy tenant's running work competes with all other work
-for the GIL. Its work therefore waits here, before it starts. Every caller has the same share of a processor:
+`admit` starts or delays each *job*, such as a request or a claim. Every caller may use the same *share*, a fraction of
+one processor. Each job moves the start of its caller's next job later, by its estimated cost divided by the share. For
+example, jobs of 10 ms start 100 ms apart at a share of 0.1. A caller within its share never waits. A caller with too
+many waiting jobs is rejected, and under heavy overload it is marked as *flooding*.
 
-- There is no limit while the event loop is on time, or while no quiet tenant would benefit from one.
+`run` sets the share. It makes a *check* every 50 ms, which measures how late the event loop runs a timer:
+
+- The share is infinite while the loop is on time, or while no quiet tenant would benefit from a limit.
 - If the loop is repeatedly late, the share drops to half a processor and then recovers slowly.
 - If the loop is very late, the share is halved repeatedly. Its floor is half a processor divided by the number of
   tenants, but at least `SHARE_MIN`. If many requests are waiting, the share drops to that floor at once.
-- A caller within its share never waits. Beyond it, work is delayed according to its recent cost.
-- A caller that overflows its queue while the share is below half a processor is *flooding*. A fixed amount is deducted
-  from its share to pay for its rejections, and `Load` lists it.
 
 Only new work waits. Workers' reports never do, because leases and timeouts keep running. The cost of the reports delays
 the tenant's next claims instead, which have a separate share. Sockets are always read, because behind a proxy the next
 request on a connection may be another tenant's.
 
-See docs/internals/decisions/fair-shares.md for the reasons. All code here runs on the event loop.
+`Load` connects the throttle to the rest of the server: thread pools record the processor time of their jobs in it, and
+the throttle records who is throttled. All code here runs on the event loop.
+
+See docs/internals/decisions/fair-shares.md for the reasons.
 """
 
 import asyncio
@@ -38,8 +42,8 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 CHECK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01  # a check is late if its timer is delayed by more than this
 VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
-# An occasional stall is not an overload. A late check signals an overload only if fewer than this many checks were on
-# time since the previous late check.
+# An occasional stall is not an overload. The server is overloaded only if two checks are late, and fewer than this many
+# checks between them were on time.
 LATE_WINDOW_CHECKS: Final = 5
 AVERAGE_SECONDS: Final = 2.5  # the time constant with which a caller's usage decays
 REST_SECONDS_MAX: Final = 2.5  # between two checks while no work arrives
@@ -71,7 +75,11 @@ class Kind(Enum):
 
 @dataclass(slots=True)
 class _Account:
-    """A caller's recent usage, which decays with each check, and its waiting work."""
+    """A caller's recent usage and its waiting work.
+
+    `seconds`, `admitted` and `done` decay with each check, so they cover about the last `AVERAGE_SECONDS`. A caller
+    that keeps using exactly its share therefore has `share * AVERAGE_SECONDS` seconds.
+    """
 
     caller: str
     is_tenant: bool
@@ -97,10 +105,13 @@ class _Account:
         could start before the first real cost is known.
         """
         if self.caller in load.flooding:
-            share -= SHARE_OF_REFUSALS
-        cost = max(COST_SECONDS_MIN, self.seconds / max(1.0, min(self.admitted, self.done)))
-        # With its usage decaying, a caller that uses exactly its share has `share * AVERAGE_SECONDS` seconds.
+            share -= SHARE_OF_REFUSALS  # The caller pays for its rejections.
+        # Admitted jobs that have not finished are not in `seconds` yet, so they must not lower the average. Neither
+        # must work that finished without being admitted, such as workers' reports.
+        job_count = max(1.0, min(self.admitted, self.done))
+        cost = max(COST_SECONDS_MIN, self.seconds / job_count)
         is_far_over_share = self.seconds >= 2 * share * AVERAGE_SECONDS
+        # After a pause, `next_at` may lie up to `credit` seconds in the past, which lets several jobs start at once.
         credit = 0 if is_far_over_share else CREDIT_SECONDS
         self.next_at = max(self.next_at, now - credit) + min(cost / share, PAUSE_SECONDS_MAX)
         self.admitted += 1
@@ -161,6 +172,7 @@ class Throttle:
         return lambda: queue.pop(work, None)
 
     def admit_claim(self, application_id: str, work: Work) -> None:
+        """Calls `work`, which starts a claim for one of the application's workers, now or later. It never rejects."""
         self.admit(application_id, Kind.CLAIM, work, is_tenant=True)
 
     def _release_later(self, account: _Account) -> None:
@@ -191,7 +203,7 @@ class Throttle:
             self._publish()
 
     async def _rest(self) -> None:
-        """Waits for new work, without which there is nothing to throttle. Usage keeps decaying."""
+        """Pauses the checks until new work arrives, and then ages the accounts for the checks that were skipped."""
         began = time.monotonic()
         with suppress(TimeoutError):
             async with asyncio.timeout(REST_SECONDS_MAX):
@@ -206,22 +218,29 @@ class Throttle:
         is_overloaded = is_late and self._checks_on_time < LATE_WINDOW_CHECKS
         self._checks_on_time = 0 if is_late else self._checks_on_time + 1
         tenants = {caller for (caller, _), account in self._accounts.items() if account.is_tenant}
-        equal_share = max(SHARE_MIN, HALF / max(1, len(tenants)))
-        waiting = queued + sum(len(queue) for account in self._accounts.values() for queue in account.waiting.values())
+        equal_share = max(SHARE_MIN, HALF / max(1, len(tenants)))  # the floor of the share
         if not is_overloaded:
             share = self.share + SHARE_REGAINED
-        elif waiting >= FLOOD_WAITING:
+        elif queued + self._count_delayed_jobs() >= FLOOD_WAITING:
             share = equal_share
         else:
             halvings = (seconds - CHECK_SECONDS) // VERY_LATE_SECONDS
             share = min(self.share, HALF) * 0.5**halvings
+        has_recovered = share >= 1  # A whole processor is no limit for one Python process.
+        if self._would_limit_help(tenants, equal_share) and not has_recovered:
+            self.share = max(share, equal_share)
+        else:
+            self.share = math.inf
+        self._publish()
+
+    def _count_delayed_jobs(self) -> int:
+        return sum(len(queue) for account in self._accounts.values() for queue in account.waiting.values())
+
+    def _would_limit_help(self, tenants: set[Hashable], equal_share: float) -> bool:
+        """Whether there is a quiet tenant to protect, and another caller to protect it from."""
         busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal_share)}
         quiet_tenants = tenants - busy
-        # A limit helps only if there is a quiet tenant to protect, and another caller to protect it from.
-        throttling_helps = bool(quiet_tenants) and len(tenants | busy) > 1
-        # A share that has recovered to a whole processor limits nothing, so the throttling ends.
-        self.share = max(share, equal_share) if throttling_helps and share < 1 else math.inf
-        self._publish()
+        return bool(quiet_tenants) and len(tenants | busy) > 1
 
     def _publish(self) -> None:
         """Records in `load` whether the server is overloaded, and which callers are throttled or flooding."""

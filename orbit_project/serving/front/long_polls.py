@@ -6,8 +6,9 @@ A view that wants to wait answers at once with what it has and the header `X-Orb
     {"kind": "events", "namespace_id": "…", "position": 118,    "wait_ms": 12000, "since": 0}
 
 `revision` or `position` is what the view saw, and `since` is the time before which the reader skips events.
-The node holds the response until something changes, `wait_ms` have
-passed since the request arrived, or the node drains, and then runs the request again with the environ key `orbit.wait`:
+
+The node holds the response until something changes, `wait_ms` have passed since the request arrived, or the node
+begins to shut down (to *drain*). `router.py` then runs the request again, with the environ key `orbit.wait`:
 
     {…what the header said, "final": true | false}
 
@@ -85,8 +86,9 @@ class LongPolls:
         """
         began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
-        # Waiting requests are limited. One caller may have at most three for each unused place, to leave others room.
-        has_room = may_take(self._held[caller], server_limits.LONG_POLLS_MAX - self._held.total())
+        # One caller may fill at most three quarters of the places that the other callers leave.
+        free_places = server_limits.LONG_POLLS_MAX - self._held.total()
+        has_room = may_take(self._held[caller], free_places)
         if self._is_draining or not has_room or began_at >= until:
             return None
         woken = asyncio.Event()
@@ -117,7 +119,7 @@ class LongPolls:
             self._wake(("task", hint.task_id), ("events", hint.namespace_id))
 
     def polled_ids(self, kind: str) -> list[str]:
-        """The tasks or the namespaces that requests are waiting for."""
+        """Returns the IDs that requests are waiting for: of tasks for the kind "task", of namespaces for "events"."""
         return [subject for its_kind, subject in self._waiters if its_kind == kind]
 
     def drain(self) -> None:
@@ -140,7 +142,7 @@ class LongPolls:
             except Exception as failure:  # wakes no request; each still has its own timeout
                 error = failure
             has_failed = error is not None
-            if has_failed != self._is_failing:
+            if has_failed != self._is_failing:  # Only the start and the end of an outage are logged.
                 self._is_failing = has_failed
                 telemetry.change_detection_status(error)
             await asyncio.sleep(POLL_SECONDS * (_FAILURE_SLOWDOWN if self._is_failing else 1))

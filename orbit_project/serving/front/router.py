@@ -1,8 +1,15 @@
 """Routes a complete HTTP request: answered by the server itself, or by Django in a thread, perhaps after a long poll.
 
-`sockets/http_channel.py` calls `HttpFront` in the event loop. An *exchange* is one request together with the means to
-answer it; `exchange.gone` means that its client has disconnected. During a *drain*, the graceful shutdown, the API
-stays open until `close_api`, because running tasks may need it.
+`sockets/http_channel.py` calls `HttpFront` in the event loop with an *exchange*: one request, together with the means
+to answer it. `exchange.gone` means that its client has disconnected. An API request takes these steps:
+
+1. `_route` has the caller identified. The result is the `key`: an application's ID, or else the client's address.
+2. `_admit` waits until the throttle lets this caller start more work.
+3. `_start` runs Django in a thread.
+4. `_on_wsgi_done` sends the response. If the view has asked to wait, `_long_poll` runs it again after each change.
+
+Requests for pages skip the first two steps. During a *drain*, the graceful shutdown, the API stays open until
+`close_api`, because running tasks may need it.
 """
 
 from __future__ import annotations
@@ -43,7 +50,7 @@ RERUN_RETRY_SECONDS = 0.05  # after the pool was full
 
 @dataclass(kw_only=True, eq=False)
 class HttpFront:
-    """Serves the paths of `roles`. A `key` identifies the caller of a request: an application or an address."""
+    """Serves the paths that belong to this server's `roles`, such as `api` and `admin`."""
 
     api_pool: BoundedPool
     pages_pool: BoundedPool
@@ -140,8 +147,12 @@ class HttpFront:
             if not loop.is_closed():
                 loop.call_soon_threadsafe(work)
 
-        run = partial(run_or_stream_wsgi, in_loop=in_loop) if pool is self.pages_pool else run_wsgi
-        future = pool.submit(partial(run, self._django, exchange), key=key)
+        run_django: Callable[[], Response | None]
+        if pool is self.pages_pool:  # A page can be a long export, which is sent while it is produced.
+            run_django = partial(run_or_stream_wsgi, self._django, exchange, in_loop=in_loop)
+        else:
+            run_django = partial(run_wsgi, self._django, exchange)
+        future = pool.submit(run_django, key=key)
         exchange.on_gone(future.cancel)
 
         def done(_: object) -> None:
@@ -164,7 +175,8 @@ class HttpFront:
         if header is None or exchange.gone:
             self._respond(exchange, key, response)
         else:
-            exchange.on_gone(asyncio.create_task(self._long_poll(exchange, key, response, header)).cancel)
+            polling = asyncio.create_task(self._long_poll(exchange, key, response, header))
+            exchange.on_gone(polling.cancel)
 
     # -- Long polls
 
@@ -195,7 +207,8 @@ class HttpFront:
         await admitted.wait()
         # A change can wake a thousand long polls at once. Only a few of each caller's are rerun at a time, so that they
         # do not fill its share of the pool's queue and get rejected.
-        async with self._reruns.setdefault(key, asyncio.Semaphore(max(1, self.api_pool.threads // 2))):
+        reruns_max = max(1, self.api_pool.threads // 2)
+        async with self._reruns.setdefault(key, asyncio.Semaphore(reruns_max)):
             while True:
                 try:
                     return await self.api_pool.run(partial(run_wsgi, self._django, exchange, wait), key=key)

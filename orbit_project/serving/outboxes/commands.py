@@ -1,12 +1,12 @@
-"""Delivers the cancels, signals and changes of schedules that a Django project stores next to its outbox.
+"""Delivers the *commands* that a Django project stores next to its outbox: cancels, signals and changes of schedules.
 
-`relay.py` calls it in each round. The rules are in `tasks_app.shared.outbox`, and this module supplies their calls to
-the domain. A *placeholder* is a task that cannot start. It takes the idempotency key of an entry that was canceled
-unsent, so that a late request with that entry is refused. The destination `""` is the project's main `TASKS` alias.
+`relay.py` calls `Commands.deliver_due` in each round. The rules are in `tasks_app.shared.outbox`, because the SDK's
+relay follows them too. That relay reaches Orbit over HTTP, whereas this module calls the domain directly.
 
-An *erasure* is a row in the table of commands that asks for an entry's arguments to be erased once its task has ended.
-This server refuses a command that it is too old to understand, and `too_old` recognizes that case. That refusal is not
-permanent, because an upgrade ends it.
+The table of commands also has *erasures*. Each asks for an entry's arguments to be erased once its task has ended.
+
+A command that fails is normally refused for good, or retried if the error is temporary. If this server is only too old
+to understand the command (`too_old`), the command is retried too, because an upgrade will end the error.
 """
 
 import hashlib
@@ -53,6 +53,7 @@ from tasks_app.wire.strict_json import parse_document
 
 _log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
 LONGEST_DELAY_SECONDS: Final = 60
+_MAIN_DESTINATION: Final = ""  # the value of the column `destination` for the project's main `TASKS` alias
 # `_INVALID` has the errors in the request itself. `_PERMANENT` has all errors that a retry would not fix.
 _INVALID: Final = (InvalidArgument, PayloadTooLarge, NotFound, AlreadyExists, FailedPrecondition)
 _PERMANENT: Final = (*_INVALID, PermissionDenied)
@@ -76,23 +77,30 @@ class Commands:
 
     def deliver_due(self) -> bool:
         """Deliver some of what is due, and return whether there was anything."""
-        # One statement answers two questions. The row (1,) means that a cancel or signal is due, and (NULL,) that an
-        # erasure or a change of a schedule is.
+        has_cancels_or_signals, has_erasures_or_changes = self._find_due()
+        if has_cancels_or_signals:
+            _Delivery(self._project, self._principal()).deliver_round()
+        if has_erasures_or_changes:
+            self._change_schedules(self._principal())
+            erase_due(self._project, _MAIN_DESTINATION, partial(_has_ended, self._principal()))
+        return has_cancels_or_signals or has_erasures_or_changes
+
+    def _find_due(self) -> tuple[bool, bool]:
+        """Return whether a cancel or signal is due, and whether an erasure or a change of a schedule is.
+
+        One statement answers both questions, with the row (1,) for the first and the row (NULL,) for the second.
+        """
+        # Changes of schedules wait in the same state as erasures, so `DUE_ERASURES` finds both.
         erasures = f"SELECT NULL FROM (SELECT 1 {DUE_ERASURES} LIMIT 1) erasures"
         first_command = f"SELECT 1 FROM {COMMAND_TABLE} WHERE {IS_DUE} ORDER BY next_attempt_at LIMIT 1"
         statement = f"SELECT * FROM ({first_command}) commands UNION ALL {erasures}"
         now = self._project.timestamp()
-        due = self._project.execute(statement, "", now, "", now)  # Each half takes the destination and the time.
-        if (1,) in due:
-            _Delivery(self._project, self._principal()).deliver_round()
-        if (None,) in due:
-            self._change_schedules(self._principal())
-            erase_due(self._project, "", partial(_has_ended, self._principal()))
-        return bool(due)
+        rows = self._project.execute(statement, _MAIN_DESTINATION, now, _MAIN_DESTINATION, now)
+        return (1,) in rows, (None,) in rows
 
     def _change_schedules(self, principal: Principal) -> None:
         """Apply the due changes of schedules. One that fails for a temporary reason is tried again later."""
-        for change in schedules.claim_due(self._project, ""):
+        for change in schedules.claim_due(self._project, _MAIN_DESTINATION):
             try:
                 apply_change(principal, change)
             except OrbitError as error:
@@ -111,6 +119,10 @@ class _Delivery(RoundDelivery[None]):
 
     `RoundDelivery.deliver_round` has the rules, which the SDK's relay shares, and calls the methods here. It recognizes
     errors by the class attributes, because the server and the SDK have different exception classes.
+
+    It first tries a round's cancels together, and then delivers the remaining commands one by one. A cancel of an entry
+    that is still unsent needs a *placeholder*, a task that cannot start. The placeholder takes the entry's idempotency
+    key, so that Orbit refuses the entry if a stalled relay still sends it.
     """
 
     key_conflict = IdempotencyConflict
@@ -120,7 +132,7 @@ class _Delivery(RoundDelivery[None]):
     permanent_errors = _PERMANENT
 
     def __init__(self, project: Project, principal: Principal) -> None:
-        super().__init__(project, lambda: project.connection, destination="")
+        super().__init__(project, lambda: project.connection, destination=_MAIN_DESTINATION)
         self._project = project
         self._principal = principal
 
@@ -168,8 +180,9 @@ class _Delivery(RoundDelivery[None]):
     def _holder(self, key: str, request: str) -> str | None:
         """Return the ID of the task that has the key, or None if that task is a different call.
 
-        It finds out by submitting the request. The key is known to be taken, so that creates no task. With `any_form`,
-        a request that only encodes the same call differently is no conflict.
+        This is called when a placeholder could not take the key, so the canceled entry may have been accepted after
+        all. Submitting the entry's request again shows that, and creates no task, because the key is taken. With
+        `any_form`, a request that only encodes the same call differently is no conflict.
         """
         outcome = self._project.submit_one(self._principal, key, request, any_form=True)
         return None if isinstance(outcome, (*_INVALID, IdempotencyConflict)) else _accepted_id(outcome)
@@ -183,6 +196,7 @@ class _Delivery(RoundDelivery[None]):
         return task_id
 
     def _signal(self, task_id: str, name: str, payload: str) -> None:
+        """Send a signal. Its idempotency key depends only on the task and the name, so a repeat changes nothing."""
         key = f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
         try:
             signals.signal(self._principal, task_id, name, payload, key=key, actor=SYSTEM)
@@ -196,6 +210,8 @@ class _Delivery(RoundDelivery[None]):
         else:
             cancel = Cancel(SYSTEM, json.loads(payload), Scope.TASK)
         cancel_task(self._principal, task_id, cancel)
+
+    # The base class raises errors of the server's own classes through these three methods.
 
     def _unknown_field(self, name: str) -> Exception:
         return InvalidArgument.field(name, too_old.UNKNOWN_FIELD)

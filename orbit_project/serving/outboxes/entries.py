@@ -1,6 +1,8 @@
-"""Reads the outbox entries that share a fairness key or a debounce key, for the rules in `tasks_app.shared.outbox`.
+"""Gives the outbox's shared rules access to a project's table of entries, for the relay inside a server.
 
-The table must have the columns and indexes of the SDK's migration 0006.
+The rules in `tasks_app.shared.outbox` choose which entries a batch sends: they take turns among fairness keys, pick one
+entry of each debounce group, and keep sequences in order. They read and write the table only through a `Table`, and
+`EntryTable` is the server's. It needs the columns and indexes of the SDK's migration 0006.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,6 +17,7 @@ from tasks_app.shared.outbox.statements import Changes
 from tasks_app.shared.outbox.table import BurstEntry, Table, Timestamp
 
 KEY_INDEX: Final = "orbit_outbox_by_key"
+_MAIN_DESTINATION: Final = ""  # the value of the column `destination` for the project's main `TASKS` alias
 
 
 class Entry(NamedTuple):
@@ -53,7 +56,7 @@ class Database(Protocol):
 
 
 class EntryTable(Table[Entry]):
-    """The entries of the project's main `TASKS` alias, whose destination is `""`."""
+    """The entries of the project's main `TASKS` alias."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -84,12 +87,16 @@ class EntryTable(Table[Entry]):
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
         """Read the entries of the debounce group `burst` that decide which of them is sent next."""
-        return statements.burst_entries(self._database.connection, "", burst, limit)
+        return statements.burst_entries(self._database.connection, _MAIN_DESTINATION, burst, limit)
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
-        """Return the IDs of those entries that wait for cancels, and for each, whether one of these is postponed."""
+        """Find the entries among `ids` that must wait until an earlier cancel is delivered.
+
+        A unique or debounced call must wait, or Orbit could merge it with a task that is about to be canceled. Each row
+        has the entry's ID, and whether one of the cancels is postponed.
+        """
         statement = behind_cancels_statement(self._database.by_index("PRIMARY"), ids)
-        return self._database.execute(statement, self._database.timestamp(), "")
+        return self._database.execute(statement, self._database.timestamp(), _MAIN_DESTINATION)
 
     def update_pending(self, changes: Mapping[int, Changes]) -> None:
         """Set columns, by entry ID, in those of the entries that are pending."""

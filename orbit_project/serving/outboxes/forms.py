@@ -1,9 +1,13 @@
-"""Lists the different requests that can represent the same call of a Django task.
+"""Lists the different requests, or *forms*, that can represent the same call of a Django task.
 
-A call's payload has an `id` only if it went through the outbox. Its priority level depends on the SDK's release and on
-whether the process knew the namespace's policy. The *level* is Orbit's priority, to which the SDK maps the
-call's Django priority. A call that is repeated with its idempotency key can therefore conflict with its own first
-request. The relay then tries each *form* that the first request may have had.
+A call that is repeated with its idempotency key should get its first task. Orbit compares the requests, however, and
+two requests for one call can differ in two ways:
+
+- The payload has an `id` only if the call went through the outbox.
+- The SDK maps the call's Django priority to one of Orbit's priority *levels*. The level depends on the SDK's release,
+  and on whether the sending process knew the namespace's scheduling policy.
+
+So after an idempotency conflict, the relay tries each form that the first request may have had.
 `orbit_sdk.contrib.django.defining.submissions` lists the same forms for the SDK's relay.
 """
 

@@ -1,15 +1,16 @@
 """Sends the outboxes of Django projects from inside a node, so that a project needs no process for it.
 
-`ORBIT_OUTBOXES` lists the projects' databases. The table belongs to `orbit_sdk.contrib.django`, whose own relay follows
-the same rules (docs/internals/decisions/two-relays.md). An entry stays PENDING until its outcome is known, and its
-idempotency key prevents duplicates when it is sent again.
+`ORBIT_OUTBOXES` lists the projects' databases, and each gets a loop that calls `Outbox.send`. One *round* of it reads a
+batch of due entries, submits them, records their outcomes, delivers commands, and deletes old entries. Only the entries
+of the project's main `TASKS` alias are sent.
 
-Only the entries of the project's main `TASKS` alias are sent. The project may use any release of the SDK, so
-the relay detects which of the SDK's migrations its database has (`Schema`). The table's column `destination` is empty
-for the main alias, and `burst` identifies an entry's debounce group.
+An entry stays PENDING until its outcome is known, and its idempotency key prevents duplicates when it is sent again. It
+becomes SENT, or REFUSED after a permanent error. An error is not permanent if this server is only too old to understand
+the entry (`too_old`), because an upgrade will end it.
 
-`too_old` handles the entries that a server has refused because it is too old to understand them. Such a refusal is not
-permanent, because an upgrade ends it.
+The table belongs to `orbit_sdk.contrib.django`, whose own relay follows the same rules
+(docs/internals/decisions/two-relays.md). The project may use any release of the SDK, and may migrate at any moment. So
+the relay keeps detecting which of the SDK's migrations the database has (`Schema`), and uses only what exists.
 """
 
 import enum
@@ -82,6 +83,7 @@ PRUNE_ENTRIES: Final = 500
 EXPORT_ENTRIES: Final = 500
 DUE_INDEX: Final = "orbit_outbox_due"  # from migration 0001
 URGENT_INDEX: Final = "orbit_outbox_urgent"  # from migration 0003
+_MAIN_DESTINATION: Final = ""  # the value of the column `destination` for the project's main `TASKS` alias
 BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
 BY_AGE: Final = "next_attempt_at, id"
 # The sort orders of successive batches. Every fourth batch takes the oldest entries, so that none starves.
@@ -130,7 +132,12 @@ def _base_of(config: OutboxConfig) -> Path:
 
 
 class Outbox:
-    """The outbox of one project, for one namespace."""
+    """The outbox of one project, for one namespace.
+
+    The rules for choosing and deleting entries are in helper objects, which the SDK's relay uses too. The helpers reach
+    the project's database through this object's public methods, such as `execute` and `sent`. In their names and in the
+    table, a *burst* is a debounce group.
+    """
 
     def __init__(self, config: OutboxConfig) -> None:
         self._config = config
@@ -144,23 +151,24 @@ class Outbox:
         self._prune_at = 0.0
         self._warn_at = 0.0
         self._schema = Schema.FIRST
-        self.entry_columns: list[str] = []  # the fields of `Entry` that the table had in the latest batch
+        self.entry_columns: list[str] = []  # for `EntryTable`: the fields of `Entry` that the table has
         self._commands = Commands(self, self._principal)
         self._table = EntryTable(self)
         self._rotation = KeyRotation(self._table)  # shares full batches among queues and fairness keys
         self._bursts = Bursts(self._table, self._read_newer_task)  # picks each debounce group's entry to send
         self._sequences = Sequences(self._table, lambda: self.connection)  # sends each sequence's entries in order
-        # This makes entries and commands pending again that an older relay has refused. `""` is the destination.
-        self._reopener = too_old.Reopener(lambda: self.connection, "")
+        # If an older relay has refused entries or commands that it did not understand, this makes them pending again.
+        self._reopener = too_old.Reopener(lambda: self.connection, _MAIN_DESTINATION)
         self._superseded = SupersededScan(self.execute, self._adapted)  # finds old entries that debouncing replaced
-        # The pruner deletes old sent entries. `release` returns the keys whose succeeded tasks Orbit has deleted.
+        # The pruner deletes old sent entries. It asks `release` which idempotency keys Orbit no longer needs, and
+        # deletes their entries early. It calls `_expire` for all entries beyond a greater age.
         self._pruner = Pruner(self, lambda keys: generated_keys.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more.
 
-        `was_woken` means that a project's datagram began this round. Later commits are then expected to send one too,
-        so a round that has sent everything does not ask for another.
+        True makes the loop run another round at once. `was_woken` means that the project has started this round with a
+        datagram. It will do so after its next commit too, so a round that has sent everything need not look again.
         """
         # Django does not manage this connection, because it is not in DATABASES.
         self.connection.close_if_unusable_or_obsolete()
@@ -200,14 +208,17 @@ class Outbox:
         entries = self._due(self._destination_filter, order)
         # Each sequence's entries are replaced with its oldest ones, and entries that wait for cancels are left out.
         sendable = self._sequences.choose(entries) if self._schema is Schema.KEYS else entries
-        # Each debounce group's entries are replaced with the one that is next. Others may wait for its outcome.
+        # Of each debounce group, only one entry is sent now. In the groups of `choice.waiting`, a newer entry follows.
         choice = self._bursts.choose(sendable)
         unsent = self._submit(choice.entries)
-        self._rotation.put_back(unsent)  # Their fairness keys keep their turn.
-        self._submit(self._bursts.followers(choice))  # These are the entries that waited.
+        self._rotation.put_back(unsent)  # The fairness keys of unsent entries keep their turn.
+        self._submit(self._bursts.followers(choice))
         had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
         has_more_to_prune = self._prune_if_due()
-        sent_all = len(choice.entries) == len(entries) < ENTRIES and not unsent and not choice.waiting
+
+        read_all = len(entries) < ENTRIES
+        chose_all = len(choice.entries) == len(entries) and not choice.waiting
+        sent_all = read_all and chose_all and not unsent
         can_wait_for_wakeup = was_woken and sent_all
         may_have_more_entries = bool(entries) and not can_wait_for_wakeup
         return has_more_to_prune or had_commands or may_have_more_entries
@@ -217,27 +228,42 @@ class Outbox:
 
         It also detects migration 0006 from the columns of the result, so that this needs no query in each round.
         """
-        database = self.connection
         knows_keys = self._schema is Schema.KEYS
-        pending = f"WHERE state = 'PENDING' {destination_filter}"
-        keys = f"FROM {self.by_index(KEY_INDEX)} {pending}"
-        keys_differ = f"(SELECT MIN(fairness_hash) {keys}) < (SELECT MAX(fairness_hash) {keys})" if knows_keys else "0"
-        table = self._table_for(order)
-        statement = f"SELECT *, {keys_differ} AS keys_differ FROM {table} {pending} AND next_attempt_at <= %s"
-        with database.cursor() as cursor:
-            cursor.execute(f"{statement} ORDER BY {order} LIMIT {ENTRIES}", [self.timestamp()])
-            columns = [column[0] for column in cursor.description]
-            rows = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
+        columns, rows = self._read_due_rows(destination_filter, order)
         if not knows_keys and "burst" in columns and self._has_index(BURST_INDEX):
             self._schema = Schema.KEYS
             return self._due(destination_filter, order)
+        # Until migration 0006 is complete, `burst` is left out, so that no entry is treated as debounced.
         self.entry_columns = [name for name in Entry._fields if name in columns and (knows_keys or name != "burst")]
         entries = [Entry(**{name: row[name] for name in self.entry_columns}) for row in rows]
         keys_compete = len(rows) == ENTRIES and rows[0]["keys_differ"]  # The batch is full, and several keys wait.
         return self._rotation.share(entries) if keys_compete else entries
 
+    def _read_due_rows(self, destination_filter: str, order: str) -> tuple[list[str], list[dict[str, Any]]]:
+        """Return the names of all columns, and a batch of due rows.
+
+        The extra column `keys_differ` is the same in every row. It says whether the pending entries belong to more than
+        one queue or fairness key, which `fairness_hash` identifies.
+        """
+        pending = f"WHERE state = 'PENDING' {destination_filter}"
+        if self._schema is Schema.KEYS:
+            keys = f"FROM {self.by_index(KEY_INDEX)} {pending}"
+            keys_differ = f"(SELECT MIN(fairness_hash) {keys}) < (SELECT MAX(fairness_hash) {keys})"
+        else:
+            keys_differ = "0"
+        table = self._table_for(order)
+        statement = f"SELECT *, {keys_differ} AS keys_differ FROM {table} {pending} AND next_attempt_at <= %s"
+        with self.connection.cursor() as cursor:
+            cursor.execute(f"{statement} ORDER BY {order} LIMIT {ENTRIES}", [self.timestamp()])
+            columns = [column[0] for column in cursor.description]
+            rows = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
+        return columns, rows
+
     def _table_for(self, order: str) -> str:
-        """Return the table with index hints. With missing or stale statistics, the whole backlog would be sorted."""
+        """Return the table's name, with a hint for the indexes that have this sort order.
+
+        Without the hint, a database whose statistics are missing or stale would sort the whole backlog.
+        """
         if self.connection.vendor == "sqlite":
             return self.by_index(URGENT_INDEX) if order == BY_PRIORITY else TABLE
         # Either index can be faster: most pending entries may be postponed, or belong to another destination.
@@ -285,13 +311,14 @@ class Outbox:
         sent = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
         expired = [entry_id for (entry_id,) in sent]
         if self._schema is Schema.KEYS:
-            # `Pruner` stops calling this method once no old sent entry is left, so superseded entries must go first.
-            superseded = self._superseded.expired(table, "", datetime.now(UTC) - age, PRUNE_ENTRIES)
+            # A superseded entry is one that a newer entry of its debounce group replaced before it was sent. These go
+            # first, because `Pruner` stops calling this method once no old sent entry is left.
+            superseded = self._superseded.expired(table, _MAIN_DESTINATION, datetime.now(UTC) - age, PRUNE_ENTRIES)
             expired = [*superseded, *expired][:PRUNE_ENTRIES]
         if expired:
             self.delete(expired)
         if self._schema >= Schema.COMMANDS:
-            prune_refused(self, "", cutoff)
+            prune_refused(self, _MAIN_DESTINATION, cutoff)
         return len(expired) == PRUNE_ENTRIES
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
@@ -315,35 +342,38 @@ class Outbox:
             return []
         principal = self._principal()
         queue_ids = queues_by_name(principal.namespace_id)
-        parsed = []  # the entries whose requests could be parsed
+        parsed = []  # each entry whose request is valid, with its submission
         changes: dict[int, Changes] = {}
         # This converts the entries' times from this machine's clock to that of Orbit's database.
         correction = clock_correction(from_datetime(datetime.now(UTC)))
-        for entry_id, key, request, attempts, created_at, _, traceparent, fairness_hash in entries:
-            if self._sequences.must_wait(entry_id):  # An earlier entry of its sequence stays pending.
+        for entry in entries:
+            if self._sequences.must_wait(entry.id):  # An earlier entry of its sequence stays pending.
                 continue
-            enqueued_at = from_datetime(created_at.replace(tzinfo=UTC)) + correction
+            enqueued_at = from_datetime(entry.created_at.replace(tzinfo=UTC)) + correction
             try:
-                submission = submission_of(principal, queue_ids, key, request)
+                submission = submission_of(principal, queue_ids, entry.key, entry.request)
                 submission = replace(
                     submission,
-                    traceparent=read_traceparent(traceparent),
+                    traceparent=read_traceparent(entry.traceparent),
                     enqueued_at=enqueued_at,
-                    # For entries of SDKs before 1.6, the delay and the deadline count from the acceptance.
-                    from_acceptance=counts_from_acceptance(fairness_hash),
+                    # For entries of SDKs before 1.6, the delay and the deadline count from the acceptance. The form of
+                    # the hash shows which SDK wrote the entry.
+                    from_acceptance=counts_from_acceptance(entry.fairness_hash),
                 )
-                parsed.append((entry_id, attempts, request, submission))
+                parsed.append((entry, submission))
             except OrbitError as error:
-                changes[entry_id] = self._changes(entry_id, attempts, error)
+                changes[entry.id] = self._changes(entry.id, entry.attempts, error)
+
         if parsed:
             # This handles only as many as fit into one transaction, so there may be fewer outcomes than submissions.
-            outcomes = accept_some(principal, [submission for *_, submission in parsed])
-            for (entry_id, attempts, request, submission), outcome in zip(parsed, outcomes, strict=False):
+            outcomes = accept_some(principal, [submission for _, submission in parsed])
+            for (entry, submission), outcome in zip(parsed, outcomes, strict=False):
                 is_deleted = isinstance(outcome, NotFound) and any("deleted" in detail for detail in outcome.details)
                 if is_deleted and submission.request.queue_id in queue_ids.values():
                     continue  # The queue was deleted during this round. The next round creates it again.
-                resolved = self._resolve_conflict(outcome, principal, queue_ids, submission.key, request)
-                changes[entry_id] = self._changes(entry_id, attempts, resolved)
+                resolved = self._resolve_conflict(outcome, principal, queue_ids, submission.key, entry.request)
+                changes[entry.id] = self._changes(entry.id, entry.attempts, resolved)
+
         # This updates the pending entries, and also those that an older relay has refused meanwhile.
         too_old.record_outcomes(self.connection, changes)
         self._sequences.remove_sent(changes)  # Deletes the sent entries' places in their sequences.
@@ -358,9 +388,10 @@ class Outbox:
     def _resolve_conflict(
         self, outcome: Outcome, principal: Principal, queue_ids: dict[str, str], key: str, request: str
     ) -> Outcome:
-        """Return `outcome`, unless it is a key conflict with the same call in another form: then return that call's.
+        """Turn an idempotency conflict into the earlier task's receipt, if that task is really the same call.
 
-        The same call can have several *forms* of request, because its payload and priority depend on how it was sent.
+        One call can have several *forms* of request, because its payload and priority depend on how it was sent. Any
+        other outcome is returned unchanged.
         """
         if not isinstance(outcome, IdempotencyConflict):
             return outcome
@@ -368,7 +399,7 @@ class Outbox:
         return outcome if same_call is None else same_call
 
     def _same_call(self, principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> Outcome | None:
-        """After a key conflict, return the outcome if the key was used for the same call in another form, else None."""
+        """Submit each form of the request under the taken key. Return the outcome of the one that matches, or None."""
         for form in equivalent_forms(request) or [request]:
             try:
                 submission = submission_of(principal, queue_ids, key, form)
@@ -382,7 +413,10 @@ class Outbox:
         return None
 
     def _read_newer_task(self, _entry_id: int, task_id: str) -> NewerTask:
-        """Tell whether the task of a debounce group's newer entry may have started."""
+        """Tell `Bursts` whether the task of a debounce group's newer entry may have started.
+
+        It asks when an older entry was committed late. That entry is dropped only if the task has not started.
+        """
         task = reads.find(self._principal(), task_id)
         has_yet_to_start = task is not None and task.state in NOT_STARTED and not task.attempts
         return NewerTask.NOT_STARTED if has_yet_to_start else NewerTask.MAY_HAVE_STARTED

@@ -72,10 +72,10 @@ class CallTypes:
 
         Such a member is valid JSON already, so it is stored unwrapped, and only the annotation shows its type.
         """
-        if name not in self._with_enums:
+        if name not in self._names_with_enums:
             return value
-        # `restored` applies the whole annotation, and `_choices` takes only the enum members from its result.
-        return _choices(value, restored(value, self._annotations[name]))
+        # `restored` applies the whole annotation, and `_take_enum_members` takes only the enum members from its result.
+        return _take_enum_members(value, restored(value, self._annotations[name]))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
         """Return the result in the form in which it is sent. Raises Fail, not retryable, if it cannot be sent."""
@@ -120,7 +120,7 @@ class CallTypes:
         return annotations_of(self._function, STANDARD_NAMES)
 
     @cached_property
-    def _with_enums(self) -> set[str]:
+    def _names_with_enums(self) -> set[str]:
         """The names whose annotation is or contains an enum."""
         return {name for name, annotation in self._annotations.items() if _names_an_enum(annotation)}
 
@@ -150,14 +150,20 @@ def _names_an_enum(annotation: Any) -> bool:
     return isinstance(annotation, type(Enum)) or any(map(_names_an_enum, typing.get_args(annotation)))
 
 
-def _choices(value: Any, typed: Any) -> Any:
+def _take_enum_members(value: Any, typed: Any) -> Any:
     """Return `value` with the enum members from `typed`, which is the same value restored from its annotation.
 
     A member is taken only if `str()` gives the same text as for its value, as with Django's choices. The caller may
     have passed the plain value, and any other member would then change what the task prints.
     """
     if isinstance(value, list):
-        return list(map(_choices, value, typed))
+        return list(map(_take_enum_members, value, typed))
     if isinstance(value, dict):
-        return dict(zip(map(_choices, value, typed), map(_choices, value.values(), typed.values()), strict=True))
+        return dict(
+            zip(
+                map(_take_enum_members, value, typed),
+                map(_take_enum_members, value.values(), typed.values()),
+                strict=True,
+            )
+        )
     return typed if isinstance(typed, Enum) and str(typed) == str(value) else value

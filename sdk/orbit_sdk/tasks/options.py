@@ -211,13 +211,13 @@ class TaskOptions:
             raise ConfigError("atomic cannot be used with an async function")
         if self.atomic and self.reconcile is not None:
             raise ConfigError("atomic cannot be combined with reconcile: the database decides the task's outcome")
-        self._check_reconcile_is_asked()
+        self._refuse_unreachable_reconcile()
         if self.reconcile_after is not None and self.reconcile is None:
             raise ConfigError("reconcile_after needs reconcile")
         if callable(self.reconcile):  # A path may name a function that is not defined yet.
             self.load_reconcile(function, takes_context=takes_context)
 
-    def _check_reconcile_is_asked(self) -> None:
+    def _refuse_unreachable_reconcile(self) -> None:
         """Raise ConfigError for a reconcile function that would never be called.
 
         A task that is safe to repeat does not become UNKNOWN when its worker is lost.
@@ -259,7 +259,7 @@ class TaskOptions:
         Keys need the task's `parameters` to match positional and named arguments.
         """
         self._check_debounce()
-        self._check_reconcile_is_asked()
+        self._refuse_unreachable_reconcile()
         if self.debounce is not None and (submission.available_at is not None or submission.delay_ms is not None):
             raise ConfigError("debounce sets the task's start time, so it cannot be combined with delay or run_after")
         if self.expires_in is not None:

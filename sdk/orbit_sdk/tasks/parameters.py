@@ -20,7 +20,7 @@ from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.wrappers import Forwarding, forwarding_of
 
 _DECORATORS_MAX = 32  # Closures can call each other in a circle.
-# The kinds of value that `_suits` tells apart.
+# The kinds of value that `_could_be_meant_for` tells apart.
 _KINDS: Mapping[type, str] = {bool: "flag", int: "number", float: "number", str: "text"}
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -88,7 +88,7 @@ class Parameters:
             if default is later_default:
                 continue
             presumed.add(name)
-            if _suits(default, later_default):
+            if _could_be_meant_for(default, later_default):
                 ambiguous.add(name)
         return replace(
             self,
@@ -125,7 +125,7 @@ NO_PARAMETERS = Parameters()
 
 def parameters_of(function: Callable[..., Any], *, takes_context: bool) -> Parameters:
     """Return the parameters that the callers of a task's function pass. For a plain function, they are cached."""
-    read = _read_once if inspect.isfunction(function) else _read  # Another callable may not be hashable.
+    read = _read_cached if inspect.isfunction(function) else _read  # Another callable may not be hashable.
     return read(function, takes_context)
 
 
@@ -136,10 +136,10 @@ def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> Non
     """
     if inspect.isfunction(function):
         with suppress(TypeError, ValueError):  # It has no signature. A call that needs one reports that.
-            _read_once(function, takes_context)
+            _read_cached(function, takes_context)
 
 
-def _suits(value: object, default: object) -> bool:
+def _could_be_meant_for(value: object, default: object) -> bool:
     """Whether `value` could be meant for a parameter with this default. It compares only flags, numbers and text."""
     kinds = {_KINDS.get(type(value)), _KINDS.get(type(default))}
     return None in kinds or len(kinds) == 1 or (isinstance(default, bool) and value in (0, 1))
@@ -150,7 +150,7 @@ def _read(function: Callable[..., Any], takes_context: bool) -> Parameters:
     return _after_supplying(int(takes_context), frozenset(), _through_decorators(function, _DECORATORS_MAX))
 
 
-_read_once = lru_cache(HELLO_HANDLERS_MAX)(_read)  # The cache has room for as many handlers as a worker can have.
+_read_cached = lru_cache(HELLO_HANDLERS_MAX)(_read)  # The cache has room for as many handlers as a worker can have.
 
 
 def _through_decorators(function: Callable[..., Any], levels_left: int) -> Parameters:

@@ -300,7 +300,7 @@ class Guard:
             except self._connection.Database.OperationalError as error:
                 _failed_at[self._connection.alias] = time.monotonic()
                 if not self._may_wait(waits_until):
-                    self._note_no_connection(error, waits_until)
+                    self._mark_failed_connect(error, waits_until)
                     raise
             else:
                 if not self._may_wait(waits_until) or not self._is_still_read_only(session):
@@ -316,7 +316,7 @@ class Guard:
             sockets.enable_keepalive(drivers.descriptor_of(session))
         return session
 
-    def _note_no_connection(self, error: Exception, waits_until: float) -> None:
+    def _mark_failed_connect(self, error: Exception, waits_until: float) -> None:
         """Mark the error of a failed connect with a `Failure`, which says whether waiting has already been tried.
 
         A pool waits for a session before it fails, which counts as waiting. The exception is a pool whose sessions are

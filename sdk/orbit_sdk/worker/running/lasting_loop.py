@@ -79,7 +79,7 @@ class _LastingLoop:
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._runs: set[_Run] = set()
         self._owners: dict[asyncio.Task[Any] | None, _Run] = {}  # the attempt that each asyncio task belongs to
-        self._in_use = threading.Event()  # The watching thread sleeps while this is clear.
+        self._needs_watching = threading.Event()  # The watching thread sleeps while this is clear.
         self._blocked_seconds = 0.0  # for how long the loop has not answered the current probe
 
     def _after_fork(self) -> None:
@@ -137,7 +137,7 @@ class _LastingLoop:
             if self._loop is None:
                 self._loop = self._start()
             loop = self._loop
-            self._in_use.set()
+            self._needs_watching.set()
             is_free = wait_for(_probe(loop).wait)
         finally:
             if not is_free:
@@ -168,7 +168,7 @@ class _LastingLoop:
         run = _Run(name)
         history = self._histories[name]
         self._runs.add(run)
-        self._in_use.set()
+        self._needs_watching.set()
         self._entry.release()  # `_enter` has acquired it in the attempt's thread.
         self._owners[asyncio.current_task()] = run
         _current.set(run)
@@ -205,20 +205,20 @@ class _LastingLoop:
 
     def _watch(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
         """Probe the loop while it is in use, and charge each delay to the attempt whose code is running."""
-        while self._in_use.wait():
-            self._in_use.clear()
+        while self._needs_watching.wait():
+            self._needs_watching.clear()
             answered = _probe(loop)
             while not answered.wait(_SAMPLE_SECONDS):
                 self._blocked_seconds += _SAMPLE_SECONDS
                 with errors_printed("watching the event loop"):
                     if not _is_importing(thread):  # An import blocks only once.
-                        self._count_blocking(self._owners.get(asyncio.current_task(loop)))
+                        self._charge_sample_to(self._owners.get(asyncio.current_task(loop)))
             self._blocked_seconds = 0.0
             if self._runs or self._entry.locked():
-                self._in_use.set()
+                self._needs_watching.set()
             time.sleep(_SAMPLE_SECONDS)
 
-    def _count_blocking(self, run: _Run | None) -> None:
+    def _charge_sample_to(self, run: _Run | None) -> None:
         if run is None:
             return
         run.has_blocked = True

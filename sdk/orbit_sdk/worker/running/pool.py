@@ -179,7 +179,7 @@ class Pool:
                 # The child that ran last has its pages in the cache, and perhaps a connection.
                 future = next(filter(_is_ready, reversed(self._idle)), None)
                 if future is None:
-                    future = self._next_to_start()
+                    future = self._starting_child()
                 self._idle.remove(future)
             # A child that this call waits for has only just started, so it is not checked for having died while idle.
             is_new = not future.done()
@@ -194,7 +194,7 @@ class Pool:
         if self._is_closed:
             raise NotStarted("the worker is shutting down")
 
-    def _next_to_start(self) -> Future[Child]:
+    def _starting_child(self) -> Future[Child]:
         """Return a child that is starting already, or else start one with the lowest free index."""
         self._require_open()
         if self._idle:

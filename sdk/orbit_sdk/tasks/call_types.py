@@ -1,14 +1,15 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
-A value that had to be converted, such as a UUID, is *wrapped*: its JSON carries a mark that says so. Only wrapped
-values are converted back.
+For `def ship(order: UUID)`, the caller's UUID is stored as a string, and the worker must turn it into a UUID again. A
+string that the caller passed for `order` must arrive as a string, though. So a converted value is *wrapped*: its JSON
+carries a mark, and only wrapped values are converted back.
 
-Below, `name` is a parameter's name, or "return" for the result. `place` is the value's path in error messages, such as
-`args[0]`.
+Below, `name` is a parameter's name, or "return" for the result. It selects the annotation. `place` is the value's path
+in error messages, such as `args[0]`.
 """
 
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import cached_property
 from inspect import Parameter
@@ -35,18 +36,12 @@ class CallTypes:
         self._function = function
         self._decimals_are_json = decimals_are_json
         declared = signature_of(function).parameters.values()
-        # The kinds of parameters are ordered, and the two positional kinds come first.
-        names = [parameter.name for parameter in declared if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
-        if takes_context:
-            names = names[1:]
-        # The positional parameters as callers see them, through the function's decorators.
-        passed = parameters_of(function, takes_context=takes_context).positional
-        # If callers pass only some of the positional parameters, a decorator supplies the others.
-        self._positional = list(passed) if passed and set(passed) < set(names) else names
+        self._positional = _positional_names(function, declared, takes_context=takes_context)
         keyword_kinds = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
         self._named = {parameter.name for parameter in declared if parameter.kind in keyword_kinds}
-        # This is read only to find the names of `*args` and `**kwargs`.
-        self._by_kind = {parameter.kind: parameter.name for parameter in declared}
+        name_by_kind = {parameter.kind: parameter.name for parameter in declared}
+        self._var_positional = name_by_kind.get(Parameter.VAR_POSITIONAL, "*args")
+        self._var_keyword = name_by_kind.get(Parameter.VAR_KEYWORD, "**kwargs")
 
     def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the payload of a call: `args`, `kwargs` and, if any was converted, `typed`. Raises InvalidRequest."""
@@ -64,7 +59,7 @@ class CallTypes:
             raise Fail("INVALID_PAYLOAD", f"an argument does not fit its annotation: {error}") from None
 
     def readable_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Like `arguments`, but one that does not fit its annotation stays JSON."""
+        """Restore the wrapped arguments, but leave an argument as JSON if it does not fit its annotation."""
         return self.each(self._readable, args, kwargs)
 
     def with_choices(self, value: Any, name: str) -> Any:
@@ -74,8 +69,8 @@ class CallTypes:
         """
         if name not in self._names_with_enums:
             return value
-        # `restored` applies the whole annotation, and `_take_enum_members` takes only the enum members from its result.
-        return _take_enum_members(value, restored(value, self._annotations[name]))
+        fully_restored = restored(value, self._annotations[name])
+        return _take_enum_members(value, fully_restored)
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
         """Return the result in the form in which it is sent. Raises Fail, not retryable, if it cannot be sent."""
@@ -95,24 +90,24 @@ class CallTypes:
             return False
 
     def result(self, value: Any) -> Any:
-        """A stored result with its types. It stays JSON if the annotation no longer fits it."""
-        return self._readable(value, "return", "result") if is_wrapped(value) else self.with_choices(value, "return")
+        """Restore the types of a stored result. It stays JSON if the annotation no longer fits it."""
+        if is_wrapped(value):
+            return self._readable(value, "return", "result")
+        return self.with_choices(value, "return")
 
     def each(self, change: Callable[[Any, str, str], Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Apply `change` to each argument, with its parameter's name and its place in the payload.
+        """Return the arguments with each one replaced by `change(value, name, place)`.
 
         Each stays as it was passed, by position or by name, because a decorator may rely on that.
         """
-        # Any arguments beyond the positional parameters get the name of `*args`.
-        names = self._positional + [self._by_kind.get(Parameter.VAR_POSITIONAL, "*args")] * len(args)
-        others = self._by_kind.get(Parameter.VAR_KEYWORD, "**kwargs")
-        return (
-            [change(value, names[index], f"args[{index}]") for index, value in enumerate(args)],
-            {
-                key: change(value, key if key in self._named else others, f"kwargs.{key}")
-                for key, value in kwargs.items()
-            },
-        )
+        # An argument that has no parameter of its own takes the annotation of `*args` or `**kwargs`.
+        names = self._positional + [self._var_positional] * len(args)
+        changed_args = [change(value, names[index], f"args[{index}]") for index, value in enumerate(args)]
+        changed_kwargs = {}
+        for key, value in kwargs.items():
+            name = key if key in self._named else self._var_keyword
+            changed_kwargs[key] = change(value, name, f"kwargs.{key}")
+        return changed_args, changed_kwargs
 
     @cached_property
     def _annotations(self) -> dict[str, Any]:
@@ -146,6 +141,20 @@ class CallTypes:
             return unwrapped(value)
 
 
+def _positional_names(function: Callable[..., Any], declared: Iterable[Parameter], *, takes_context: bool) -> list[str]:
+    """Return the names of the parameters that receive a caller's positional arguments, in order.
+
+    If a decorator supplies `session` to `def load(session, user_id)`, the caller's first argument is `user_id`.
+    """
+    positional_kinds = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+    names = [parameter.name for parameter in declared if parameter.kind in positional_kinds]
+    if takes_context:
+        names = names[1:]
+    passed_by_callers = parameters_of(function, takes_context=takes_context).positional
+    decorator_supplies_some = bool(passed_by_callers) and set(passed_by_callers) < set(names)
+    return list(passed_by_callers) if decorator_supplies_some else names
+
+
 def _names_an_enum(annotation: Any) -> bool:
     return isinstance(annotation, type(Enum)) or any(map(_names_an_enum, typing.get_args(annotation)))
 
@@ -153,17 +162,13 @@ def _names_an_enum(annotation: Any) -> bool:
 def _take_enum_members(value: Any, typed: Any) -> Any:
     """Return `value` with the enum members from `typed`, which is the same value restored from its annotation.
 
-    A member is taken only if `str()` gives the same text as for its value, as with Django's choices. The caller may
-    have passed the plain value, and any other member would then change what the task prints.
+    A member is taken only if it prints like its value, as Django's choices do. The caller may have passed the plain
+    string "red". If that arrived as a member that prints as "Color.RED", the task's output would change.
     """
     if isinstance(value, list):
         return list(map(_take_enum_members, value, typed))
     if isinstance(value, dict):
-        return dict(
-            zip(
-                map(_take_enum_members, value, typed),
-                map(_take_enum_members, value.values(), typed.values()),
-                strict=True,
-            )
-        )
+        keys = map(_take_enum_members, value, typed)
+        values = map(_take_enum_members, value.values(), typed.values())
+        return dict(zip(keys, values, strict=True))
     return typed if isinstance(typed, Enum) and str(typed) == str(value) else value

@@ -1,6 +1,9 @@
 """Cancels a task, signals it and reads its progress, for Django results and App handles alike.
 
-A *flow* is the parent task of a chain, group or chord, and its *parts* are its child tasks.
+Both inherit their public methods from `Controls`, which validates a request and passes it to a `Control`. That is
+`DirectControl`, which calls Orbit at once, or the Django integration's class that can store the request in the outbox.
+
+A chain, group or chord runs as a parent task, the *flow*, whose child tasks are its *parts*.
 """
 
 import asyncio
@@ -71,6 +74,7 @@ class Controls:
     __slots__ = ()
 
     def _control(self) -> Control:
+        """Return the way to reach this task. Each subclass implements this method and `_reader`."""
         raise NotImplementedError
 
     def _reader(self) -> TaskReader:
@@ -134,10 +138,10 @@ class DirectControl:
         self._task_id = task_id
 
     def cancel(self, reason: str | None) -> Task:
+        """Cancel the task. If it is a running flow, wait briefly for it to stop, and then cancel its new parts."""
         task = self.request_cancel(reason)
         if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
-            # The running attempt can still submit parts. Cancel those too, once it has ended. The wait is short, so
-            # it needs none of the usual warning about a task that waits for another one.
+            # A task that waits for another one normally causes a warning. This wait is too short to need it.
             with suppress(WaitTimeout), slot_waits.without_warning():
                 task = self._client.wait_task(task.task_id, timeout=_FLOW_STOP_SECONDS)
             if task.state is TaskState.CANCELED:
@@ -145,6 +149,7 @@ class DirectControl:
         return task
 
     def cancel_tree(self, reason: str | None) -> Task:
+        """Cancel the task and all its descendants."""
         return self._client.cancel_task_tree(self._task_id, reason=reason)
 
     def request_cancel(self, reason: str | None) -> Task:

@@ -1,7 +1,10 @@
-"""Suspends Django tasks and App tasks while the project's main database is unusable, which uses no attempt.
+"""Makes Django tasks and App tasks wait while the project's main database is down, so that they use up no retries.
 
-`postponed` returns the Suspended exception that ends an attempt and makes the task wait. An outage is *suspected* if a
-connection has failed since the database last worked. Checking for a suspicion never blocks. Confirming an outage can.
+`run_or_wait` checks the database before a task's function, and again if the function raises. During an outage, it
+raises the Suspended exception from `postponed`. That ends the attempt, and Orbit runs the task again after a pause.
+
+Confirming an outage opens a connection, which can block. So it happens only if an outage is *suspected*: a connection
+has failed since the database last worked.
 """
 
 import asyncio
@@ -54,7 +57,8 @@ def may_repeat_atomic(ctx: Context, options: TaskOptions) -> bool:
 
     That needs the retry mode SAFE, because the rollback undoes the task's database writes, but not its other effects.
     """
-    return _has_safe_policy(ctx, if_unreadable=options.retry is None or options.retry.mode == RetryMode.SAFE)
+    is_safe_by_definition = options.retry is None or options.retry.mode == RetryMode.SAFE  # `atomic` implies SAFE.
+    return _has_safe_policy(ctx, if_unreadable=is_safe_by_definition)
 
 
 def _wait_before_start(ctx: Context) -> None:
@@ -85,9 +89,12 @@ def _is_in_worker() -> bool:
 def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
     """Whether the task may run again after an error. It may not if a reconcile function or an operator must decide."""
     state = AttemptState(ctx)
-    if not state.may_retry or options.reconcile is not None or (state.has_steps and state.steps.open_step_error):
+    if not state.may_retry or options.reconcile is not None:
         return False
-    if ctx.cancel_reason in ("REQUESTED", "DEADLINE"):  # A wait would end the task, and hide that its cleanup failed.
+    if state.has_steps and state.steps.open_step_error:  # A step with `once=True` has an unknown outcome.
+        return False
+    # Orbit ends a canceled or expired task that asks to wait. The error, such as a failed cleanup, would be lost.
+    if ctx.cancel_reason in ("REQUESTED", "DEADLINE"):
         return False
     return _has_safe_policy(ctx, if_unreadable=False)
 

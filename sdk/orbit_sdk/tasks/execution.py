@@ -1,4 +1,8 @@
-"""Registers Django tasks and App tasks as handlers, and wraps each of their attempts: middleware and `retry_on`.
+"""Runs the function of a Django task or an App task as one of the worker's handlers.
+
+`attempt` surrounds each call of the function. It enters the task's middleware, and decides from `retry_on` whether an
+exception may be retried. `load_middleware` imports and validates that middleware. `register`
+adds the handler to a worker, and `reconciler` prepares the task's reconcile function for it.
 
 A task can end its attempt with special exceptions. `Retry` and `Fail` are kinds of `HandlerExit`, which sets the
 outcome. `Unknown` makes the task UNKNOWN. `Suspended` makes it wait, and a snooze is one kind of wait.
@@ -43,9 +47,12 @@ def attempt(
 ) -> Iterator[None]:
     """Wrap the call of a task's function, which takes its arguments from `ctx.args` and `ctx.kwargs`.
 
-    Middleware receives `task_context`, or else `ctx`. It sees every exception except a wait (Suspended). The one wait
-    that it does see is the snooze of a task without steps. Middleware can replace an exception. It cannot suppress one,
-    or the task would succeed without a result. Nor can it replace Unknown, or the task could repeat its work.
+    Middleware receives `task_context`, or else `ctx`. If the function raises:
+
+    - Middleware sees the exception, unless it is a wait. `_is_shown_to_middleware` has the exact rule.
+    - Middleware cannot suppress the exception, because the task would succeed without a result.
+    - Middleware can replace the exception, unless it is Unknown. Another error could get the task retried, although
+      its work may already be done.
 
     After an exception, this sets `ctx._may_retry` and `ctx._retry_requested`, which the worker reads for its report.
     """
@@ -59,34 +66,39 @@ def attempt(
             for factory in middleware:
                 entered.enter_context(_Unsuppressed(factory(task_context or ctx)))
             try:
-                # In this block, outlasting the timeout logs a stack, and a failed connection to the main database is
-                # waited for instead of raised at once.
+                # If the function runs past its timeout, its stack is logged. If it cannot connect to the main database,
+                # it keeps trying for a while.
                 with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancelled):
                     yield
                     has_returned = True
             except BaseException as error:
                 task_error = error
+                # Otherwise the middleware exits normally, and the exception is raised at the end of this function.
                 if _is_shown_to_middleware(error, options):
                     raise
     except BaseException as error:
         replaces_unknown = task_error is not None and task_error is not error and is_unknown(task_error)
-        if replaces_unknown:
-            ctx.log.error("a middleware raised %s", type(error).__name__, exc_info=error)
-        else:
+        if not replaces_unknown:
             ctx._may_retry &= _is_retried(error, options.retry_on)
             # A middleware that fails after the function has returned must not repeat the finished work.
             ctx._retry_requested = not has_returned and _requests_retry(error, options.retry_on or ())
             raise
+        ctx.log.error("a middleware raised %s", type(error).__name__, exc_info=error)
     if task_error is not None:  # It is a wait that the middleware has not seen, or an Unknown that it has replaced.
         raise task_error
 
 
 def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
-    """Whether the exception passes through the middleware. Otherwise, the middleware exits normally."""
+    """Whether the exception passes through the middleware. Of the waits, only the snooze of a task without steps does.
+
+    Suppose that a middleware opens a transaction. A snooze says that the attempt has had no effect, so the transaction
+    must roll back. But a task with steps must keep the writes of its recorded steps, which will not run again.
+    """
     if not is_suspension(error):
         return True
-    # A middleware's transaction must roll back after a snooze, but not undo a workflow's recorded steps.
-    return not options.steps and bool(prevailing_snooze(_leaves(error)))  # None if no leaf is a snooze
+    if options.steps:
+        return False
+    return bool(prevailing_snooze(_leaves(error)))
 
 
 @dataclass(frozen=True)
@@ -107,7 +119,7 @@ def require_explicit_retry(ctx: Context, error: BaseException) -> None:
 
     This matters only in the retry mode ON_REQUEST, in which Orbit retries no other failure.
     """
-    ctx._retry_requested &= _requests_retry(error, ())
+    ctx._retry_requested &= _requests_retry(error, retry_on=())
 
 
 def is_suspension(error: BaseException) -> bool:
@@ -259,7 +271,11 @@ def reconciler(
 ) -> HandlerFunction:
     """Wrap a reconcile function for the worker. `convert` prepares a result as for the task's own function.
 
-    It runs inside the task's middleware, which may change the arguments or select the tenant that it must ask about.
+    `enter_attempt(ctx, payload)` enters the task's middleware, as for an attempt. The reconcile function needs that,
+    because middleware may change the arguments or select a tenant.
+
+    If the reconcile function raises Fail, it has found that the work failed. A Fail from anywhere else, such as for an
+    invalid payload, says nothing about the work. It becomes an OrbitError, which leaves the task UNKNOWN.
     """
 
     def ask(ctx: Context, payload: Any) -> object:
@@ -276,7 +292,6 @@ def reconciler(
         except Fail as failure:
             if failure is own_failure:
                 raise
-            # An invalid payload or result, or a middleware's refusal, does not show that the work has failed.
             raise OrbitError(f"the task cannot be reconciled: {failure}") from failure
 
     return ask
@@ -296,7 +311,10 @@ def _awaited(answer: object, ctx: Context) -> object:
 
 @dataclass(frozen=True)
 class _ProcessHandler:
-    """A handler that is pickled as its loader, because a decorated function cannot be pickled by name."""
+    """The handler of a task with `process=True`, which the worker pickles to send it to a child process.
+
+    A decorated function cannot be pickled by name. So only `load` is sent, and the child calls it to get the function.
+    """
 
     function: HandlerFunction
     load: Callable[[], HandlerFunction]
@@ -319,9 +337,8 @@ def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> Prepar
 def _run_in_child(load: Callable[[], HandlerFunction], needs_django: bool, ctx: Context, payload: Any) -> Any:
     """Load and run a handler in a child process.
 
-    After an upgrade in place, a worker of an earlier release sends this name to its new children.
-
-    Nothing in this release calls it.
+    Nothing in this release calls it. But after an upgrade in place, a worker of an earlier release starts children of
+    this release, and the handlers that it pickles for them name this function.
     """
     return _load_in_child(load, needs_django)(ctx, payload)
 

@@ -66,6 +66,7 @@ class Schedulable:
         await self._in_thread(partial(self.delete_schedule, name))
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
+        """Set the schedule `name`, or delete it if `schedule` is None. Each kind of task implements this."""
         raise NotImplementedError
 
     async def _in_thread(self, function: Callable[[], None]) -> None:
@@ -94,7 +95,10 @@ def named_plan(
 
 
 class ScheduleChange(NamedTuple):
-    """Sets the plan `name` if there is a `task`, and then deletes the plans in `deleted`."""
+    """The requests for one call of `set_schedule` or `delete_schedule`, which may wait in an outbox.
+
+    Sending them sets the plan `name` if there is a `task`, and then deletes the plans in `deleted`.
+    """
 
     name: str
     deleted: list[str]
@@ -104,9 +108,11 @@ class ScheduleChange(NamedTuple):
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task)
-        # A deletion follows renames. After a set it must not, because the renamed plan is the one that was just set.
+        # With `renamed`, deleting "old:daily" also deletes "new:daily" if the plan has moved there. After a set, that
+        # would delete the plan that was just set.
+        is_deletion = self.task is None
         for name in self.deleted:
-            _delete_plan(client, name, renamed=self.task is None)
+            _delete_plan(client, name, renamed=is_deletion)
 
 
 def schedule_change(task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None) -> ScheduleChange:
@@ -116,8 +122,8 @@ def schedule_change(task_name: str, options: TaskOptions, name: str, plan: TaskP
     current, *former = _plan_names([task_name, *(options.aliases or ())], name)
     # The plans under the task's former names are deleted in both cases, because they would keep firing.
     if plan is None:
-        return ScheduleChange(current, [current, *former], {}, None)
-    return ScheduleChange(current, former, plan.times, plan.run)
+        return ScheduleChange(current, deleted=[current, *former], times={}, task=None)
+    return ScheduleChange(current, deleted=former, times=plan.times, task=plan.run)
 
 
 def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
@@ -135,7 +141,8 @@ def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: Submi
     except NotFound as error:
         # If the queue was deleted, look it up again, and retry if it now exists. It may, because a relay's client
         # creates missing queues when it looks them up.
-        if not (any("deleted" in detail for detail in error.details) and look_up_again(client, task.queue)):
+        queue_was_deleted = any("deleted" in detail for detail in error.details)
+        if not queue_was_deleted or not look_up_again(client, task.queue):
             raise
         client.call(call)
 

@@ -150,13 +150,16 @@ class TaskOptions:
         return replace(lower, **self.given())
 
     def without(self, names: Collection[str]) -> "TaskOptions":
+        """Return these options with the named ones unset."""
         unset: dict[str, Any] = dict.fromkeys(names)
         return replace(self, **unset) if unset else self
 
     @property
     def retry_policy(self) -> RetryPolicy | None:
         """The policy to submit. `steps` and `atomic` imply retries, because such a task must be safe to repeat."""
-        return self.retry or (RetryPolicy.safe() if self.steps or self.atomic else None)
+        if self.retry:
+            return self.retry
+        return RetryPolicy.safe() if self.steps or self.atomic else None
 
     def check_for(self, function: Callable[..., Any], *, takes_context: bool) -> None:
         """Raise ConfigError if a task's merged options contradict each other or do not suit its function."""
@@ -174,8 +177,7 @@ class TaskOptions:
         if self.process and inspect.iscoroutinefunction(function):
             raise ConfigError("process cannot be used with an async function")
         self._check_outcome_options(function, takes_context=takes_context)
-        # This is no check. It caches how the function's decorators pass arguments on, which is read from their source
-        # files. By the task's first call, a deploy may have replaced those files.
+        # The decorators' source files are read and cached now, because a deploy may replace them before the first call.
         read_decorators(function, takes_context=takes_context)
         if isinstance(self.schedule, str | timedelta):
             _check_needs_no_arguments(function, takes_context=takes_context)
@@ -241,10 +243,12 @@ class TaskOptions:
         except (ImportError, AttributeError, ValueError) as error:
             raise ConfigError(f"reconcile: {self.reconcile!r} cannot be imported: {error}") from error
         reconcile = _plain_function(found, "reconcile")
-        # `passes` is the task's signature without its context, and `takes` is that of the reconcile function.
-        passes, takes = task_signature(function, takes_context=takes_context), signature_of(reconcile)
-        if not can_take_calls(passes, takes):
-            raise ConfigError(f"reconcile must accept the task's arguments {passes}, but it takes {takes}")
+        task_arguments = task_signature(function, takes_context=takes_context)
+        reconcile_signature = signature_of(reconcile)
+        if not can_take_calls(task_arguments, reconcile_signature):
+            raise ConfigError(
+                f"reconcile must accept the task's arguments {task_arguments}, but it takes {reconcile_signature}"
+            )
         return reconcile
 
     def apply(
@@ -276,8 +280,7 @@ class TaskOptions:
             "sensitive": self.sensitive or None,
             "tags": self.tags_for(args, kwargs, parameters) or None,
             "sequence_key": call.key(self.sequence_key, "sequence_key"),
-            # A task can declare this option without a key, for those of its calls that get one from `using()`. The
-            # other calls must not send it.
+            # A task can declare this option and leave the key to `using()`. A call without a key must not send it.
             "sequence_on_failure": None if self.sequence_key is None else self.sequence_on_failure,
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
@@ -293,11 +296,13 @@ class TaskOptions:
         return tags_of(self.tags, self._call(args, kwargs, parameters)) if self.tags else ()
 
     def _debounce_for(self, call: KeyedCall) -> Debounce | None:
+        """Return the option `debounce`, with its key function, if any, replaced by the call's key."""
         if self.debounce is None or not callable(self.debounce.key):
             return self.debounce
         return replace(self.debounce, key=self._hashed_if_sensitive(call.result_of(self.debounce.key, "debounce.key")))
 
     def _unique_key_for(self, call: KeyedCall) -> str | None:
+        """Return the call's unique key. The option is a function, True for all the arguments, or the key itself."""
         if callable(self.unique):
             return self._hashed_if_sensitive(call.result_of(self.unique, "unique"))
         if self.unique is True:
@@ -317,11 +322,14 @@ class TaskOptions:
 
     @property
     def depends_on_arguments(self) -> bool:
-        """Whether `apply` derives a key or a tag from the task's arguments."""
+        """Whether `apply` derives a key or a tag from the task's arguments.
+
+        If not, all calls have the same options, and a bulk enqueue need not apply them to each call.
+        """
         return self.unique is True or bool(self._key_functions)
 
     def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
-        """The names of the options that `apply` cannot evaluate for a scheduled run, which has no arguments."""
+        """Name the options whose key function needs arguments, for Django's system check of scheduled tasks."""
         call = self._call((), {}, parameters)
         return [name for name, function in self._key_functions if call.arguments_for(function) is None]
 
@@ -340,6 +348,7 @@ class TaskOptions:
         return [*((name, key) for name, key in keys.items() if callable(key)), *tags]
 
     def _start_delay(self, submission: SubmitTask) -> timedelta:
+        """Return how long the task waits for its start time."""
         if self.debounce is not None:
             return self.debounce.wait
         if submission.available_at is not None:
@@ -439,6 +448,7 @@ def _boolean(value: object, name: str) -> bool:
 
 
 def _is_task(value: object) -> bool:
+    """Whether the value is a Django task, an App task or a Celery task."""
     return hasattr(value, "enqueue") or hasattr(value, "apply_async")
 
 

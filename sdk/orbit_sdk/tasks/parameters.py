@@ -1,8 +1,14 @@
 """Matches the arguments of a call to a task's parameters as its callers see them, through its decorators.
 
-Keys such as that of `unique=True` need this, because `send(1)` and `send(user_id=1)` are the same call. A decorator's
-*wrapper* may supply some arguments itself or have parameters of its own, so the function's signature is not enough.
-`wrappers.py` reads what each wrapper does, and `parameters_of` combines the layers into one `Parameters`.
+Keys such as that of `unique=True` need this, because `send(1)` and `send(user_id=1)` are the same call. The function's
+signature is not enough:
+
+    @with_session                # Its wrapper calls `function(session, *args, **kwargs)`.
+    def send(session, user_id): ...
+
+Here the 1 of `send(1)` is `user_id`, although the first parameter is `session`. `parameters_of` therefore goes through
+the decorators from the outside in. For each one, `wrappers.py` reads from the source how its wrapper calls the next
+function. `_passed_on` removes the parameters that the wrapper supplies, and `_combined` adds the wrapper's own.
 """
 
 import inspect
@@ -13,7 +19,7 @@ from functools import lru_cache
 from inspect import Parameter, Signature
 from itertools import combinations, dropwhile, takewhile
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
@@ -25,6 +31,14 @@ _KINDS: Mapping[type, str] = {bool: "flag", int: "number", float: "number", str:
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
+class _RequiredFit(NamedTuple):
+    """A signature that a call must fit, once the context and the arguments that decorators supply are added to it."""
+
+    signature: Signature
+    leading: int  # the number of positional arguments that are put in front of the caller's
+    added_keywords: frozenset[str]
+
+
 @dataclass(frozen=True)
 class Parameters:
     """The parameters that a caller passes. The context and what decorators supply are not among them."""
@@ -34,15 +48,13 @@ class Parameters:
     defaults: Mapping[str, object] = field(default_factory=dict)
     var_positional: str = "*"  # the name of `*args`; the default cannot clash with a parameter's name
     var_keyword: str = "**"  # likewise for `**kwargs`
-    # The parameters whose position is only presumed: a decorator may pass the argument in that position to another
-    # parameter, which has another default.
+    # The parameters that may not receive the argument in their position, because a decorator or middleware may insert
+    # arguments before it. `defaults_for` has an example.
     presumed_positions: frozenset[str] = frozenset()
-    # The members of `presumed_positions` whose default would make no sense as the value of a later parameter. If a call
-    # passes that default in such a position, the argument must be meant for the presumed parameter.
+    # The members of `presumed_positions` whose default cannot be meant for a later parameter. With
+    # `def sync(full=False, pages=10)`, an argument False in the position of `full` is certainly meant for `full`.
     distinct_defaults: frozenset[str] = frozenset()
-    # Each signature that a call must fit, as (signature, number of positional arguments that are put in front of the
-    # caller's, keywords that are added). Decorators and the context add those. If this is empty, no call is refused.
-    required: tuple[tuple[Signature, int, frozenset[str]], ...] = ()
+    required: tuple[_RequiredFit, ...] = ()  # what `check` tests; if it is empty, no call is refused
     differ_from_signature: bool = False  # The signature that `inspect` reports does not describe the calls.
 
     def check(self, args: Sequence[object], keywords: Collection[str]) -> None:
@@ -70,15 +82,20 @@ class Parameters:
         return named | {name: values for name, values in variadic.items() if values}
 
     def defaults_for(self, args: Sequence[object]) -> dict[str, object]:
-        """The values that a call with these positional arguments could omit without changing its meaning."""
-        doubtful = self.presumed_positions.intersection(self.positional[: len(args)]) - self.distinct_defaults
+        """Return the defaults that a call with these positional arguments could omit without changing its meaning.
+
+        Take `def fetch(session, offset=0, limit=10)`, where middleware inserts `session`. In `fetch(5, 0)`, the 0 seems
+        to be the default of `offset`, but it goes to `limit`. So `fetch(5, 0)` and `fetch(5)` are different calls.
+        """
+        passed_by_position = self.positional[: len(args)]
+        doubtful = self.presumed_positions.intersection(passed_by_position) - self.distinct_defaults
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
 
     def behind_middleware(self) -> "Parameters":
         """Return these parameters for a task that has middleware.
 
-        Middleware may insert arguments, which moves the caller's to later parameters. The position of an optional
-        parameter is therefore only presumed if a later one has another default.
+        Middleware may insert arguments, which moves the caller's arguments to later parameters. That matters for an
+        optional parameter if a later parameter has a different default, so its position becomes a presumed one.
         """
         optional = [name for name in self.positional if name in self.defaults]
         presumed = set()
@@ -101,11 +118,12 @@ class Parameters:
     ) -> Iterator[tuple[Sequence[object], Mapping[str, object]]]:
         """Yield the equivalent ways to write a call, as `(args, kwargs)`, so that one can fit a key function.
 
-        The first passes everything by name, and each next one passes one more argument by position. That series is
-        repeated with more and more of the omitted defaults filled in.
+        For `def send(user, urgent=False)`, the call `send(1)` gives `(user=1)` and `(1)`. Then the omitted defaults are
+        filled in one by one, which gives `(user=1, urgent=False)`, `(1, urgent=False)` and `(1, False)`.
         """
         given = dict(zip(self.positional, args, strict=False))
-        if len(given) < len(args) or given.keys() & kwargs.keys():
+        has_unnamed_argument = len(given) < len(args)
+        if has_unnamed_argument or given.keys() & kwargs.keys():  # Such a call cannot be written by name alone.
             return
         given |= kwargs
         omitted = [(name, value) for name, value in self.defaults.items() if name not in given]
@@ -140,14 +158,17 @@ def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> Non
 
 
 def _could_be_meant_for(value: object, default: object) -> bool:
-    """Whether `value` could be meant for a parameter with this default. It compares only flags, numbers and text."""
-    kinds = {_KINDS.get(type(value)), _KINDS.get(type(default))}
-    return None in kinds or len(kinds) == 1 or (isinstance(default, bool) and value in (0, 1))
+    """Whether `value` could be meant for a parameter with this default. Only flags, numbers and text are told apart."""
+    value_kind, default_kind = _KINDS.get(type(value)), _KINDS.get(type(default))
+    if value_kind is None or default_kind is None or value_kind == default_kind:
+        return True
+    return isinstance(default, bool) and value in (0, 1)
 
 
 def _read(function: Callable[..., Any], takes_context: bool) -> Parameters:
     """Read the parameters through all decorators, and leave out the first if it is the task's context."""
-    return _after_supplying(int(takes_context), frozenset(), _through_decorators(function, _DECORATORS_MAX))
+    parameters = _through_decorators(function, _DECORATORS_MAX)
+    return _after_supplying(leading=int(takes_context), keywords=frozenset(), inner=parameters)
 
 
 _read_cached = lru_cache(HELLO_HANDLERS_MAX)(_read)  # The cache has room for as many handlers as a worker can have.
@@ -158,7 +179,8 @@ def _through_decorators(function: Callable[..., Any], levels_left: int) -> Param
     has_wraps = hasattr(function, "__wrapped__")
     has_explicit_signature = hasattr(function, "__signature__")
     if type(function) is not FunctionType or has_explicit_signature:
-        # Its source is not read, so it refuses no call. If it wraps a function, it may move the arguments.
+        # The source of such a callable is not read, so no call is refused. If it wraps a function, and does not state
+        # its own signature, it may move the arguments.
         declared = _declared(signature_of(function))
         presumed = declared.positional if has_wraps and not has_explicit_signature else ()
         return replace(declared, required=(), presumed_positions=frozenset(presumed))
@@ -191,7 +213,7 @@ def _declared(signature: Signature) -> Parameters:
         defaults={parameter.name: parameter.default for parameter in named if parameter.default is not parameter.empty},
         var_positional=by_kind.get(Parameter.VAR_POSITIONAL, NO_PARAMETERS.var_positional),
         var_keyword=by_kind.get(Parameter.VAR_KEYWORD, NO_PARAMETERS.var_keyword),
-        required=((signature, 0, frozenset()),),
+        required=(_RequiredFit(signature, leading=0, added_keywords=frozenset()),),
     )
 
 
@@ -203,7 +225,9 @@ def _after_supplying(leading: int, keywords: frozenset[str], inner: Parameters) 
         positional=inner.positional[leading:],
         keywords=inner.keywords.difference(supplied),
         defaults={name: value for name, value in inner.defaults.items() if name not in supplied},
-        required=tuple((signature, count + leading, names | keywords) for signature, count, names in inner.required),
+        required=tuple(
+            _RequiredFit(fit.signature, fit.leading + leading, fit.added_keywords | keywords) for fit in inner.required
+        ),
     )
 
 
@@ -233,13 +257,13 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
 
 
 def _combined(own: Parameters, inner: Parameters) -> Parameters:
-    """A wrapper's named parameters, followed by those that it passes on."""
+    """Return a wrapper's `own` named parameters, followed by the `inner` ones that its `*args` and `**kwargs` reach."""
     own_names = {*own.positional, *own.keywords}
     # `by_name` could not tell the wrapper's parameter from the inner `*args` or `**kwargs` of the same name.
     if own_names & {inner.var_positional, inner.var_keyword}:
         return replace(own, differ_from_signature=True)
-    # The inner function may begin with the wrapper's own positional parameters, which are skipped. The positions of the
-    # rest are known up to the next parameter that the wrapper also has.
+    # For `wrapper(user, *args)` around `function(user, page)`, `user` is listed once, and `page` follows it. If a name
+    # of the wrapper's appears again further on, the positions from there on are unknown.
     after_shared_start = dropwhile(lambda name: name in own.positional, inner.positional)
     passed_on = takewhile(lambda name: name not in own_names, after_shared_start)
     return replace(
@@ -247,7 +271,8 @@ def _combined(own: Parameters, inner: Parameters) -> Parameters:
         positional=(*own.positional, *passed_on),
         keywords=own.keywords | (inner.keywords - own_names),
         defaults={**own.defaults, **{name: value for name, value in inner.defaults.items() if name not in own_names}},
-        # A wrapper's own argument may make it return without calling the function.
+        # With a parameter of its own, such as `dry_run`, a wrapper may never call the function. So a call need not fit
+        # the function's signature.
         required=own.required if own_names else own.required + inner.required,
         differ_from_signature=inner.differ_from_signature or bool(own_names),
     )

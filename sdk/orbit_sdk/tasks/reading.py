@@ -62,7 +62,7 @@ class TaskReader:
                     yield FoundTask(task, self.attempts(task_id) if task.attempts else [])
 
     def _matching_ids(self, search: TagSearch, handler: str | None) -> Iterator[str]:
-        """Yield the IDs of one handler's matching tasks, or of all handlers' for None, newest first.
+        """Yield the IDs of the matching tasks of one handler, newest first. If `handler` is None, any handler matches.
 
         `search.before` is a time, or the task after which a page continues. The API filters only by time, so for a task
         this asks for slightly more, and then compares the IDs.

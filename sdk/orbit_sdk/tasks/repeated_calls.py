@@ -35,10 +35,14 @@ class Definition(NamedTuple):
     overridden: Collection[str] = ()
 
     def explains(self, different: Iterable[str]) -> bool:
-        """Whether all these members of a submission come from the definition."""
+        """Whether a changed definition can explain a difference in each of these members of a submission.
+
+        It explains a new timeout, for example, unless the call has set `timeout` itself.
+        """
         # OPTIONS are the members of a submission that a task's definition can set.
-        defined = set(OPTIONS) - {_MEMBERS.get(name, name) for name in self.overridden}
-        return all(_MEMBERS.get(name, name) in defined for name in different)
+        set_by_call = {_MEMBERS.get(name, name) for name in self.overridden}
+        set_by_definition = set(OPTIONS) - set_by_call
+        return all(_MEMBERS.get(name, name) in set_by_definition for name in different)
 
 
 def find_earlier_call(

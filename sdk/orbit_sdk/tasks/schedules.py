@@ -92,7 +92,7 @@ class ScheduleSync:
     """Declares the schedules of the program `source` to Orbit for as long as a worker runs.
 
     `find` returns the program's schedules. A program without any also syncs, because its last one may just have been
-    deleted.
+    deleted. `tasks` lists the program's tasks, so that schedules set at run time follow a new name or queue.
     """
 
     def __init__(
@@ -121,7 +121,8 @@ class ScheduleSync:
                     result = self._sync(client, worker_id)
                 except Exception as error:  # A task's key function can raise anything.
                     is_persistent = isinstance(error, PermissionDenied) or _is_unsupported(error)
-                    may_have_schedules = self._schedules is None or bool(self._schedules)
+                    has_find_failed = self._schedules is None
+                    may_have_schedules = has_find_failed or bool(self._schedules)
                     if may_have_schedules:
                         self._report(logging.ERROR, f"cannot be synced: {_explained(error)}. The worker keeps trying")
                     # A program with neither schedules nor the permission to manage them has nothing to sync.
@@ -143,9 +144,10 @@ class ScheduleSync:
     def _sync(self, client: OrbitClient, worker_id: str) -> PlanSync:
         """Send the whole set of schedules once, and return what Orbit did with it."""
         if self._schedules is None:
-            # The schedules are found only once, because Orbit would take a changed set for newer code.
+            # `find` must succeed only once. If this worker's set changed, Orbit would think that it runs newer code.
             self._schedules = self._find()
         plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
+        # A former name is left out if another schedule has that name now.
         aliases = {
             schedule.name: [name for name in schedule.aliases if name not in plans] for schedule in self._schedules
         }
@@ -159,16 +161,18 @@ class ScheduleSync:
             return self._send_what_is_supported(send, aliases)
 
     def _send_what_is_supported(self, send: Callable[..., PlanSync], aliases: dict[str, list[str]]) -> PlanSync:
-        """Send the schedules, and send them again without `tasks` or `aliases` if the server refuses those.
+        """Send the schedules with `tasks` and `aliases`, then without `tasks`, and then without either.
 
-        Declared schedules must also reach an older server, and must not depend on the list of tasks.
+        Each further request is made only if the server has refused the field. An older server does not know these
+        fields, and the list of tasks can be invalid or too large. Neither must keep the schedules from being synced.
         """
         if self._tasks:
             try:
                 return send(aliases=aliases, tasks=self._tasks)
             except (InvalidArgument, PayloadTooLarge) as error:
                 if not is_unknown_field(error, "tasks"):
-                    result = send(aliases=aliases)  # This raises the error again unless the tasks caused it.
+                    # If this request succeeds, the tasks were at fault, and are not sent again. Otherwise it raises.
+                    result = send(aliases=aliases)
                     _log.warning("Schedules that were set at run time cannot follow their tasks: %s", error.message)
                     self._tasks = []
                     return result
@@ -182,7 +186,8 @@ class ScheduleSync:
     def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
         """If the error is due to a deleted queue, look up the schedules' queues again. Return whether any exists.
 
-        A credentials file can still list a deleted queue. A program that makes missing queues creates it again.
+        The client may have the deleted queue's ID from its credentials file. If the client is set to create missing
+        queues, looking the queue up creates it again.
         """
         if not any("deleted" in detail for detail in error.details):
             return False

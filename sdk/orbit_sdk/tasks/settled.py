@@ -29,9 +29,10 @@ SIGNATURE_WARNING = "The on_settled task {follower}{takes} cannot take the argum
 def read_feed(
     client: OrbitClient, cursor: str | None, *, wait_ms: int | None, look_back: int = LOOK_BACK_EVENTS
 ) -> tuple[EventPage, bool]:
-    """The page after `cursor`, and whether Orbit rejected the cursor. The page then starts at the oldest event.
+    """Return the page of events after `cursor`, and whether Orbit has rejected the cursor.
 
-    A reader without a cursor starts `look_back` events before the end, or at the oldest on a server before 1.10.0.
+    Without a cursor, the page starts `look_back` events before the end of the feed. If Orbit rejects the cursor, the
+    page starts at the oldest event. It also starts there if a server before 1.10.0 is asked to look back.
     Reading an event again enqueues no second task, because `follower_key` is the same.
     """
     try:
@@ -76,7 +77,10 @@ def settled_task(client: OrbitClient, event: Event) -> Task | None:
 
 
 def is_too_late(client: OrbitClient, event: Event, settled: Task) -> bool:
-    """Whether the task's arguments were erased. If so, it logs an error unless the follower already exists."""
+    """Whether the follower can no longer be enqueued, because the task's sensitive arguments were erased.
+
+    That is logged as an error, unless the follower was enqueued before the erasure.
+    """
     if settled.erased_at is None:
         return False
     try:
@@ -111,10 +115,13 @@ def follower_kwargs(
 
 
 def can_follow(original: inspect.Signature, follower: inspect.Signature) -> bool:
-    """Whether any call of a task would fit its `on_settled` task. Neither signature includes the context."""
+    """Whether at least one call of a task, with `outcome` added, would fit its `on_settled` task.
+
+    If none would, the user gets SIGNATURE_WARNING. Neither signature includes the context.
+    """
     parameters = list(original.parameters.values())
     if _has_variadic(parameters):
-        return _binds(follower.bind_partial, 0, ["outcome"])  # The other arguments are unknown.
+        return _binds(follower.bind_partial, positional=0, keywords=["outcome"])  # The other arguments are unknown.
     additions = [["outcome"]]
     if "result" in follower.parameters:
         additions.append(["outcome", "result"])
@@ -126,7 +133,10 @@ def can_follow(original: inspect.Signature, follower: inspect.Signature) -> bool
 
 
 def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> bool:
-    """Whether `other` accepts a call of a task with only the required arguments, and one with all of them."""
+    """Whether `other`, such as a reconcile function, can be called with the arguments of the task `original`.
+
+    It must accept a call with only the task's required arguments, and a call with all the task's arguments.
+    """
     parameters = list(original.parameters.values())
     if _has_variadic(parameters):
         return True  # The arguments are unknown.
@@ -151,12 +161,15 @@ def _has_variadic(parameters: Sequence[inspect.Parameter]) -> bool:
 def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[int, list[str]]]:
     """Yield ways to call a function, each as its number of positional arguments and the names of the others.
 
-    The first ones pass only the required arguments, and later ones add the optional arguments one by one.
+    For `def f(a, b=0)`, the calls with only the required argument come first: `(0, ["a"])` and `(1, [])`. Then the
+    optional arguments are added one by one: `(0, ["a", "b"])`, `(1, ["b"])` and `(2, [])`.
     """
     optional = [parameter.name for parameter in parameters if parameter.default is not parameter.empty]
     for count in range(len(optional) + 1):
-        passed = [parameter for parameter in parameters if parameter.name not in optional[count:]]
-        for positional in range(sum(parameter.kind is not parameter.KEYWORD_ONLY for parameter in passed) + 1):
+        omitted = optional[count:]
+        passed = [parameter for parameter in parameters if parameter.name not in omitted]
+        positional_max = sum(parameter.kind is not parameter.KEYWORD_ONLY for parameter in passed)
+        for positional in range(positional_max + 1):
             yield positional, [parameter.name for parameter in passed[positional:]]
 
 

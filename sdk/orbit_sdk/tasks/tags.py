@@ -23,13 +23,17 @@ class _Inherited(str):
 
 
 def inherited(tags: Iterable[str]) -> list[str]:
-    """Mark another task's tags for `using(tags=...)`, so that those beyond TAGS_MAX are dropped, not refused."""
+    """Mark the tags that a follow-up task takes over from the task that caused it, for `using(tags=...)`.
+
+    If they exceed TAGS_MAX together with its own tags, the surplus is dropped, instead of refusing the follow-up task.
+    """
     return [_Inherited(tag) for tag in tags]
 
 
 def checked_sources(value: object, name: str) -> TagSources:
     """Return the option as a tuple of tags and functions. Raises ConfigError."""
-    if not (callable(value) or isinstance(value, list | tuple)):
+    may_have_functions = callable(value) or isinstance(value, list | tuple)
+    if not may_have_functions:
         return checked_tags(value, name)
     listed = value if isinstance(value, list | tuple) else [value]
     # The call's own fixed tags are validated together. Inherited tags do not count towards the limit.

@@ -20,24 +20,29 @@ def key_of_arguments(
 
     `parameters` describes the task's function. The parameters named in `ignored` do not affect the key.
     """
-    # `given` has the original values by parameter name. `named`, below, has their JSON forms.
-    given = parameters.by_name(args, kwargs)
-    args = [_as_json(value) for value in args]
-    kwargs = {name: _as_json(value) for name, value in kwargs.items()}
-    as_passed = {"args": args, "kwargs": kwargs}
-    try:
-        # Encoding only checks that the arguments are valid JSON.
-        encode(as_passed)
-    except InvalidJson as error:
-        raise InvalidRequest("task", f"{invalid_value_path({'payload': as_passed}) or 'payload'}: {error}") from None
-    named = parameters.by_name(args, {name: value for name, value in kwargs.items() if name not in ignored})
+    original_by_name = parameters.by_name(args, kwargs)
+    json_args = [_as_json(value) for value in args]
+    json_kwargs = {name: _as_json(value) for name, value in kwargs.items()}
+    _require_json({"args": json_args, "kwargs": json_kwargs})
+    relevant_kwargs = {name: value for name, value in json_kwargs.items() if name not in ignored}
+    json_by_name = parameters.by_name(json_args, relevant_kwargs)
+
     # Defaults are left out, so that keys stay the same when the function gains an optional parameter.
-    defaults = parameters.defaults_for(args)
-    left_out = {name for name in named.keys() & defaults.keys() if _is_default(given[name], defaults[name])}
-    # An ignored argument that was passed by position is left out too. But a decorator may shift the arguments in
-    # `presumed_positions` to other parameters, which are not ignored, so those arguments stay in the key.
+    defaults = parameters.defaults_for(json_args)
+    with_default = json_by_name.keys() & defaults.keys()
+    left_out = {name for name in with_default if _is_default(original_by_name[name], defaults[name])}
+    # An ignored argument that was passed by position is left out too, but only if its position is certain. If a
+    # decorator may insert arguments, the value could belong to a later parameter, which is not ignored.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
-    return _digest({name: value for name, value in named.items() if name not in left_out})
+    return _digest({name: value for name, value in json_by_name.items() if name not in left_out})
+
+
+def _require_json(payload: dict[str, object]) -> None:
+    """Raise InvalidRequest, with the path of the offending value, unless the payload can be encoded as JSON."""
+    try:
+        encode(payload)
+    except InvalidJson as error:
+        raise InvalidRequest("task", f"{invalid_value_path({'payload': payload}) or 'payload'}: {error}") from None
 
 
 def _as_json(value: object) -> object:
@@ -53,8 +58,7 @@ def _is_default(value: object, default: object) -> bool:
         return value == default
     try:
         encode(default)
-    # The default is not JSON, so it cannot equal an argument that is.
-    except InvalidJson:
+    except InvalidJson:  # The default is not JSON, so it cannot equal an argument that is.
         return False
     return canonical(value) == canonical(default)
 

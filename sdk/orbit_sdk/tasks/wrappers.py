@@ -32,8 +32,7 @@ class Forwarding:
     """How a wrapper calls `target`. The defaults describe a wrapper whose source cannot be read."""
 
     target: Callable[..., Any]
-    # What each call of the target adds. It is empty unless the wrapper itself calls the target, and only in plain
-    # calls.
+    # What each of the wrapper's calls of the target adds. It is empty if there is no such call, or if one is not plain.
     calls: frozenset[OwnArguments] = frozenset()
     # The wrapper assigns to `args`, or calls the target without `*args` in last place.
     rearranges_args: bool = False
@@ -50,7 +49,8 @@ class Forwarding:
 def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
     """Return how `wrapper` calls the function that it wraps, or None if it wraps none.
 
-    Without `functools.wraps`, that function is the only one in its closure to which it makes a plain call.
+    `functools.wraps` names the wrapped function. Without it, the wrapper must make plain calls to exactly one variable
+    of its closure, and that function counts as the wrapped one.
     """
     wrapped = getattr(wrapper, "__wrapped__", None)
     closure = _closure_of(wrapper)
@@ -73,6 +73,7 @@ def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
 
 
 def _closure_of(function: object) -> dict[str, object]:
+    """Return the variables that a function takes from the enclosing one, by name."""
     closure: dict[str, object] = {}
     if isinstance(function, FunctionType):
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
@@ -85,7 +86,8 @@ def _source_of(function: FunctionType) -> "_Source | None":
     """Parse the function's definition. Return None if it cannot be found in its file."""
     code = function.__code__
     try:
-        # A closure's source is indented, and dedent() fails on a multi-line string.
+        # A nested function's source is indented, so it is parsed as the body of an `if`. `textwrap.dedent` would fail
+        # if the function contains a multi-line string.
         tree = ast.parse(f"if True:\n{inspect.getsource(code)}")
     except (OSError, SyntaxError, TokenError):  # The file is missing, or has changed since its import.
         return None
@@ -111,7 +113,7 @@ def _may_have_changed(file: Path) -> bool:
 
 
 class _Source:
-    """The body of a wrapper."""
+    """The syntax tree of a wrapper's body, which is searched for calls and for uses of `args` and `kwargs`."""
 
     def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef, *, is_doubtful: bool) -> None:
         self._is_doubtful = is_doubtful
@@ -149,7 +151,8 @@ class _Source:
     def own_arguments(self, call: ast.Call) -> OwnArguments | None:
         """Return what a plain call passes besides `*args` and `**kwargs`, or None for any other call."""
         unpacked = [_name(keyword.value) for keyword in call.keywords if keyword.arg is None]
-        if not self._passes_args(call) or unpacked != ([self._kwargs] if self._kwargs else []):
+        expected = [self._kwargs] if self._kwargs else []
+        if not self._passes_args(call) or unpacked != expected:
             return None
         leading = sum(not isinstance(argument, ast.Starred) for argument in call.args)
         return OwnArguments(leading, frozenset(keyword.arg for keyword in call.keywords if keyword.arg))
@@ -167,13 +170,13 @@ class _Source:
     def _changes_any_keyword(self, node: ast.AST) -> bool:
         """Whether the node can set a keyword whose name is not in the source."""
         match node:
-            case ast.Name(id=self._kwargs, ctx=ast.Store()):
+            case ast.Name(id=self._kwargs, ctx=ast.Store()):  # kwargs = ...
                 return True
-            case ast.Subscript(value=ast.Name(id=self._kwargs), ctx=ast.Store(), slice=key):
+            case ast.Subscript(value=ast.Name(id=self._kwargs), ctx=ast.Store(), slice=key):  # kwargs[key] = ...
                 return not isinstance(key, ast.Constant)
             case ast.Call(func=ast.Attribute(ast.Name(id=self._kwargs), "setdefault" | "update"), args=[key, *_]):
                 return not isinstance(key, ast.Constant)
-            case ast.keyword(arg=None, value=unpacked):
+            case ast.keyword(arg=None, value=unpacked):  # function(**other)
                 return _name(unpacked) != self._kwargs
         return False
 

@@ -23,7 +23,11 @@ from orbit_sdk.worker.handling.handlers import Handlers
 
 
 def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: ScheduleClock, *, limit: int | None) -> int:
-    """Relay and run tasks like `manage.py orbit` until none are ready. Return the number of attempts run."""
+    """Relay and run tasks like `manage.py orbit` until none are ready. Return the number of attempts run.
+
+    A worker does all this in parallel threads. Here each round relays, runs tasks, and enqueues follow-up tasks, in
+    turn. `run_pending` is the in-memory Orbit's method that runs the ready tasks, in at most `limit` attempts.
+    """
     handlers = Handlers()
     # `orbit_backends()` has the aliases in `TASKS` that use Orbit, and the first is the main one.
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
@@ -85,5 +89,8 @@ def _relays(orbit: OrbitClient) -> list[Relay]:
 
 def _relay_batch(relays: list[Relay]) -> int:
     """Run each relay once. Return a positive number if any of them did work or has more to erase."""
-    # `seen` counts a round's entries and commands, and `later` those of them that stay pending.
-    return sum(done.seen - done.later + done.has_more_to_erase for done in map(Relay.run_once, relays))
+    work = 0
+    for done in map(Relay.run_once, relays):
+        # `seen` counts the round's entries and commands, and `later` counts the ones that stay pending.
+        work += done.seen - done.later + done.has_more_to_erase
+    return work

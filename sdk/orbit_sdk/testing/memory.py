@@ -47,6 +47,7 @@ class InMemoryOrbit(SimulatedOrbit):
                 raise ConfigError("outside a Django project, pass your App or Worker: run_pending(app)")
             from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
 
+            # The base class's `_schedule_clock` submits the runs of schedules that `advance` has made due.
             return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
         return super().run_pending(handlers, limit=limit)
 
@@ -86,7 +87,8 @@ class InMemoryOrbit(SimulatedOrbit):
     def _send_outbox(self) -> None:
         """Relay the Django project's outbox, if the test has written to it."""
         may_query = not is_in_event_loop()  # Django refuses a query in an event loop.
-        if self in in_memory.with_outbox_entries and may_query:
+        has_entries = self in in_memory.with_outbox_entries  # A test that has written none may have no database.
+        if has_entries and may_query:
             from orbit_sdk.testing.django_project import relay_outbox  # not at the top: it needs Django
 
             relay_outbox(self)
@@ -100,7 +102,7 @@ def orbit_in_memory(*, policy: Policy | str | None = None) -> Iterator[InMemoryO
     Queues are created on first use. At the end, it warns about a requested worker crash that did not happen.
     """
     orbit = InMemoryOrbit(policy=_default_policy() if policy is None else policy)
-    make_missing_queues(orbit)
+    make_missing_queues(orbit)  # From now on, the client creates a queue when it is first used.
     before, in_memory.orbit = in_memory.orbit, orbit
     try:
         yield orbit

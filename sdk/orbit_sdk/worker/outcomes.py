@@ -106,7 +106,8 @@ class Suspended(BaseException):
     def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
         self.retry_of = retry_of  # The failure that is retried after this wait, if any.
-        # The task has not asked to wait: the worker holds it back, as for a Celery rate limit. It still counts as due.
+        # True if the worker delays the task, such as for a Celery rate limit, and the task has not asked to wait. It
+        # then still counts as due, so that a worker with `--burst` waits for it.
         self.is_postponed = is_postponed
         super().__init__(f"waits for {dict(wait)}")
 
@@ -175,8 +176,8 @@ class Report:
     wait: str | None = None
     retry_requested: bool = False  # The handler raised Retry, or an exception that its `retry_on` lists.
     is_postponed: bool = False  # See `Suspended.is_postponed`.
-    # These two describe a Snooze. After an upgrade in place, a worker that predates them drops them from the report of
-    # its newer child process. Orbit then refuses the report, and the task fails.
+    # These two describe a Snooze. After an upgrade in place, an old worker can get a report from a new child process.
+    # If the worker predates these fields, it sends the report without them. Orbit refuses that, and the task fails.
     snooze_ms: int | None = None
     hold: str | None = None
 
@@ -185,8 +186,8 @@ class Report:
     ) -> str:
         """Return the item of a `finish` message, as JSON text.
 
-        Older servers refuse `retry_requested`, and the members `error` and `postponed` that give the cause of a wait.
-        The two options say whether to include them.
+        Older servers refuse some members, so the caller says which ones the server accepts. `with_retry_request` allows
+        `retry_requested`. `with_wait_cause` allows `error` and `postponed` in the report of a wait.
         """
         text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
         if self.result is not None:
@@ -310,9 +311,9 @@ def _report_of_wait(suspended: Suspended) -> Report:
 
 
 def _retry_message(retry: Retry) -> str:
-    """Return the message of a Retry. If it was given none, name the exception that it handles.
+    """Return the message of a Retry. If it was given none, name the exception that led to it.
 
-    That exception would otherwise be lost.
+    After `except TimeoutError: raise Retry()`, the report would otherwise not mention the timeout.
     """
     cause = retry.__cause__ if retry.__suppress_context__ else retry.__context__
     if cause is None or retry.message != _RETRY_REQUESTED:

@@ -1,18 +1,15 @@
 """Runs a worker: one connection in an event loop, handlers in threads, coroutines or processes.
 
-The loop never runs a handler or waits for one, so a slow handler cannot delay lease renewals unless it holds the
-GIL. Handlers queue their reports, and one wake-up of the loop collects all that are ready.
+The loop never runs a handler or waits for one, so a slow handler cannot delay lease renewals unless it holds the GIL.
+`Worker` creates a `Runtime` for each run. The runtime connects the worker's parts, and then reacts to three things:
 
-`Worker` creates a `Runtime` for each run. It connects the parts, and runs their timers in a periodic *tick*.
-An attempt passes through `ContextFactory`, `ActiveAttempts`, `Runners` and `Inbox`. `Intake` pauses the worker,
-`Shutdown` ends it, and `BlockageMonitor` uses both to recover from blocked handlers.
+1. A message arrives. `Link`, which owns the WebSocket, passes it to the protocol. When an attempt may begin, the
+   protocol calls `execute`, which builds the handler's context and starts the handler.
+2. A handler reports progress or ends. It puts that into the `Inbox` from its own thread. `_collect` passes it to the
+   protocol, and wakes the link's writer, which sends the resulting messages.
+3. Time passes. `_tick` runs the timers, such as for leases, and looks for handlers that block.
 
-- A *pool* is a group of child processes that run handlers.
-- The *link* owns the WebSocket. Its *writer* sends the protocol's messages whenever it is woken.
-- A handler is *stuck* if it runs on after its attempt has ended. An attempt *lingers* if its outcome is reported, but
-  its observers still run.
-- A *beat* tells a supervisor or a health check that the loop runs. `Pulse` sends it. A *heartbeat* goes to the server.
-- `elapsed()` reads the monotonic clock by which leases are timed.
+Times come from `elapsed()`, the monotonic clock by which leases are timed.
 """
 
 import asyncio
@@ -52,6 +49,8 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 
 TICK_SECONDS = 0.2
+# The least number of ticks during one lease. A renewal is due after a third of the lease, and must not be sent late.
+_TICKS_PER_LEASE_MIN = 15
 # During a drain, a task with steps is handed back before its next step, for another worker to continue. Handing a task
 # back releases its resource key, so a task with such a key first gets this share of the drain timeout to finish.
 KEY_HOLDING_SHARE = 0.5
@@ -90,9 +89,10 @@ class Runtime:
         self._rest: asyncio.Event | None = None  # Setting it ends the long pause between two ticks of an idle worker.
         self._events = EventQueue(log)
         self.log_event = self._events.emit
-        self._pulse = Pulse(on_beat)
+        self._pulse = Pulse(on_beat)  # It tells a supervisor or a health check that this loop still runs.
         self._stopping = Stopping(key_holding_seconds=settings.drain_timeout * KEY_HOLDING_SHARE)
 
+        # EXACT reads a fraction as a float, unless that would lose digits.
         numbers = Numbers.DECIMAL if settings.decimals else Numbers.EXACT
         self.protocol = WorkerProtocol(profile, self, numbers=numbers)
         self._connector = Connector(
@@ -158,15 +158,19 @@ class Runtime:
                 await self._link.run()  # This connects and reconnects until the worker has drained or exits.
                 await self.shutdown.wait_for_observers()
             if self.protocol.draining:
-                # If handlers still run, start a program that reports their end once this process has exited.
+                # Handlers may have outlasted the drain, and only this process's exit stops their threads. If there are
+                # any, this starts a separate process, which waits for that exit and then reports their attempts.
                 process_exit.report_afterwards(self.protocol, self._connector.credentials)
         finally:
             ticker.cancel()
             unfinished = self.shutdown.unfinished()
             for attempt in unfinished:
-                attempt.fail_pending_steps()
-            self._runners.stop(join_threads=not unfinished and not self._attempts.stuck)
-            # While handlers still run, the guard stays open, so that their subprocesses are killed at the exit.
+                attempt.fail_pending_steps()  # Its handler would wait forever for the server to confirm a step.
+            # Waiting for the threads is pointless if one is occupied by an unfinished attempt, or by a *stuck* handler,
+            # which has kept running after its attempt ended.
+            threads_can_end = not unfinished and not self._attempts.stuck
+            self._runners.stop(join_threads=threads_can_end)
+            # While any of the tasks' code still runs, the guard stays open, to kill its subprocesses at the exit.
             if not unfinished and not self.has_stuck_handlers:
                 orphan_guard.close()
             self._publisher.close()
@@ -177,7 +181,10 @@ class Runtime:
         return len(unfinished)
 
     async def _prepare(self) -> None:
-        """Wait until the pools' child processes have started, and then call `before_connecting`. A drain ends this."""
+        """Wait until the pools' child processes have started, and then call `before_connecting`.
+
+        It returns early if the worker is told to stop.
+        """
         starting = [child for pool in self._pools for child in pool.fill()]  # futures, one for each child
         while not all(child.done() for child in starting):
             if self.protocol.draining:
@@ -188,9 +195,13 @@ class Runtime:
 
     @property
     def has_stuck_handlers(self) -> bool:
-        """Whether a cancelled handler still runs, or the logging or cleanup of a finished one is blocked."""
-        # `watching` is true while any cancelled handler has not ended, even before it counts as stuck.
-        return self._attempts.stuck.watching or bool(self._attempts.lingering)
+        """Whether a task's code still runs although its attempt is over or cancelled. It could block Python's exit.
+
+        That code is a cancelled handler, even one that does not count as stuck yet, or a finished handler's observers.
+        """
+        has_cancelled_handler = self._attempts.stuck.watching
+        has_blocked_observers = bool(self._attempts.lingering)
+        return has_cancelled_handler or has_blocked_observers
 
     def child_pids(self) -> list[int]:
         return self._pools.pids()
@@ -219,7 +230,7 @@ class Runtime:
         self.intake.pause(paused)
 
     def announce(self, profile: Profile) -> None:
-        """Reconnect with other queues or handlers."""
+        """Tell the server about new queues or handlers. Only a new connection can do so, so the worker reconnects."""
         self.intake.announce(profile)
 
     def wake(self) -> None:
@@ -234,7 +245,7 @@ class Runtime:
         while True:
             self._blockages.report_stall()  # Log it if this loop was blocked for long enough to miss a renewal.
             now = elapsed()
-            longest_pause = self.protocol.leases.lease_seconds / 15  # Often enough to renew leases in time.
+            longest_pause = self.protocol.leases.lease_seconds / _TICKS_PER_LEASE_MIN
             tick = min(TICK_SECONDS, longest_pause)
             # Cancel the handlers whose leases end before the next tick. One tick early is safer than one tick late.
             self.protocol.expire(now + tick)
@@ -247,7 +258,8 @@ class Runtime:
             self._blockages.check(now)
             for pool in self._pools:
                 pool.maintain(now)
-            self.shutdown.follow_supervisor(now)  # Obey its request to stop, or ask it for a replacement.
+            # Under a supervisor, stop if it has asked for that, or ask it for a new process if one is due.
+            self.shutdown.follow_supervisor(now)
             self._link.wake_writer()
             self._link.abort_if_dead(now)
             self._link.exit_if_nothing_to_drain()
@@ -262,13 +274,19 @@ class Runtime:
     def _is_idle(self) -> bool:
         """Whether the tick may slow down, because only health checks, heartbeats and idle child processes need it."""
         protocol, connection = self.protocol, self.protocol.connection
-        has_work = self._attempts or any(protocol.slots) or not protocol.idle
-        # The reserve (tasks prefetched beyond the slots) must shrink when no more tasks finish, which needs the tick.
-        if has_work or connection.announced_reserve:
+        if self._attempts:  # A handler or its observers are running.
             return False
-        # `retry_at` ends the backoff after a failed request. `is_loop_blocked` is about the loop of coroutine handlers.
-        is_recovering = not connection.is_established or elapsed() < connection.retry_at or self.intake.is_loop_blocked
-        return not (is_recovering or protocol.draining)
+        if any(protocol.slots):  # The table has an offer, or an attempt whose result is not acknowledged.
+            return False
+        if not protocol.idle:  # An inquiry or a late result is pending.
+            return False
+        if connection.announced_reserve:  # The reserve must shrink when no more tasks finish, which needs the tick.
+            return False
+        if not connection.is_established or elapsed() < connection.retry_at:  # It is reconnecting or backing off.
+            return False
+        if self.intake.is_loop_blocked:  # The tick must notice when the loop of the coroutine handlers runs again.
+            return False
+        return not protocol.draining
 
     async def _rest_for(self, seconds: float) -> None:
         """Sleep for `seconds`, or until `wake` is called."""
@@ -310,9 +328,10 @@ class Runtime:
             pool.credentials = credentials
 
     def _on_frame(self) -> None:
-        """Start any inquiry that a frame has brought, and end an idle pause if there is work now."""
+        """After each frame, start threads for the inquiries that it has brought, and speed up the tick for new work."""
         self._inquiry_threads.start_taken()
-        if self._rest is not None and not self._is_idle():
+        is_tick_resting = self._rest is not None
+        if is_tick_resting and not self._is_idle():
             self.loop.call_soon(self.wake)  # This lets the link send its frames before the tick runs.
 
     def _on_welcome(self) -> None:

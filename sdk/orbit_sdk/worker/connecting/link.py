@@ -1,13 +1,13 @@
 """Keeps a worker connected, and carries frames between its protocol and the WebSocket.
 
-`Runtime` runs a `Link`, which reads frames itself. The *writer* is a second asyncio task. Whenever it is woken, it asks
-the protocol for the frames that are due, and sends them.
+`Link.run` opens a connection, sends `hello`, and passes each frame that arrives to the protocol. A second asyncio task,
+the *writer*, sends the protocol's frames whenever it is woken. If the connection is lost, `run` waits and reconnects.
 
-A worker that shuts down is *draining*: it finishes its attempts and takes no more. The server acknowledges that, and
-sends `drained` once the worker has no attempts left. The protocol is *idle* if the worker could leave without losing a
-result. NODE_DRAINING means that the server, not the worker, is shutting down.
+`run` ends when the worker has *drained*. A draining worker takes no more tasks and finishes its attempts. The server
+acknowledges the drain, and sends `drained` once the worker has no attempts left. A draining worker without a
+connection stops as soon as the protocol is *idle*, which means that leaving would lose no result.
 
-`elapsed()` returns the current time on the worker's monotonic clock, not a duration.
+Times come from `elapsed()`, the worker's monotonic clock.
 """
 
 import asyncio
@@ -41,7 +41,11 @@ _NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, goi
 
 
 class Link:
-    """Connects and reconnects during one run of a worker. It belongs to the event loop in which it is created."""
+    """Connects and reconnects during one run of a worker. It belongs to the event loop in which it is created.
+
+    It calls `on_welcome` when the server has accepted a connection, `on_frame` after each frame that it has received,
+    and `on_writer_done` with each connection's writer once that task has ended.
+    """
 
     def __init__(
         self,
@@ -82,7 +86,8 @@ class Link:
             if self._exiting.is_set() or (self._protocol.draining and self._protocol.idle):
                 return
             if self._protocol.is_drained:
-                await self._exiting.wait()  # Only handlers without a lease remain, and they need no connection.
+                # Only handlers without a lease still run. They need no connection, so wait for `exit`.
+                await self._exiting.wait()
                 return
             delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
             with contextlib.suppress(TimeoutError):
@@ -95,7 +100,8 @@ class Link:
 
     def reconnect(self) -> None:
         """Drop the connection, so that `run` opens another with a new `hello`."""
-        if self._connection is None:  # A handshake with the previous `hello` may be in progress.
+        if self._connection is None:
+            # A handshake with the outdated `hello` may be in progress. Wait for that connection, and then drop it.
             self._loop.call_later(HANDSHAKE_POLL_SECONDS, self.reconnect)
         else:
             self._abort_connection()
@@ -126,13 +132,7 @@ class Link:
         websocket = await self._connector.open()
         writer: asyncio.Task[None] | None = None
         try:
-            hello = self._protocol.connected(elapsed())
-            await websocket.send(hello)
-            async with asyncio.timeout(OPEN_SECONDS):
-                while not self._protocol.connection.is_established:
-                    self._receive(await websocket.recv())
-            self._connector.on_welcome()
-            self._on_welcome()
+            await self._greet(websocket)
             self._connection = websocket
             writer = asyncio.ensure_future(self._write(websocket))
             writer.add_done_callback(self._on_writer_done)
@@ -141,14 +141,7 @@ class Link:
                 self._receive(await websocket.recv())
                 self._frames_due.set()
         except ConnectionClosed as closed:
-            done = self._is_done()
-            close_frame = closed.rcvd
-            if close_frame is None:
-                if not done:
-                    raise ConnectionFailure(str(closed.__cause__ or "closed without a close frame")) from closed
-            elif not done or close_frame.code not in _NORMAL_CLOSES:
-                reason = f"{close_frame.code} {close_frame.reason}".strip()
-                raise ConnectionFailure(reason, close_frame.code) from closed
+            self._raise_unless_intended(closed)
         except TimeoutError as error:
             raise ConnectionFailure("timed out waiting for welcome") from error
         except ProtocolViolation as violation:
@@ -160,6 +153,27 @@ class Link:
             with contextlib.suppress(ConnectionClosed):
                 await websocket.close()
 
+    async def _greet(self, websocket: ClientConnection) -> None:
+        """Send `hello`, and wait for the server's `welcome`. Raises TimeoutError."""
+        hello = self._protocol.connected(elapsed())
+        await websocket.send(hello)
+        async with asyncio.timeout(OPEN_SECONDS):
+            while not self._protocol.connection.is_established:
+                self._receive(await websocket.recv())
+        self._connector.on_welcome()
+        self._on_welcome()
+
+    def _raise_unless_intended(self, closed: ConnectionClosed) -> None:
+        """Raise ConnectionFailure, unless the worker was done with the connection and the server gave no error."""
+        done = self._is_done()
+        close_frame = closed.rcvd
+        if close_frame is None:
+            if not done:
+                raise ConnectionFailure(str(closed.__cause__ or "closed without a close frame")) from closed
+        elif not done or close_frame.code not in _NORMAL_CLOSES:
+            reason = f"{close_frame.code} {close_frame.reason}".strip()
+            raise ConnectionFailure(reason, close_frame.code) from closed
+
     def _receive(self, frame: str | bytes) -> None:
         if not isinstance(frame, str):
             raise ProtocolViolation("unexpected binary frame")
@@ -170,7 +184,8 @@ class Link:
         """Whether the worker has no further use for the current connection."""
         if self._exiting.is_set() or self._protocol.is_drained:
             return True
-        return self._protocol.connection.state is ConnectionState.NODE_DRAINING and self._protocol.idle
+        is_server_stopping = self._protocol.connection.state is ConnectionState.NODE_DRAINING
+        return is_server_stopping and self._protocol.idle
 
     async def _write(self, websocket: ClientConnection) -> None:
         """Send the frames that are due, until the connection ends."""
@@ -186,10 +201,14 @@ class Link:
                 if self._is_done():
                     await websocket.close()
                     return
-                is_drain_acknowledged = self._protocol.state is State.DRAIN_ACKNOWLEDGED
-                if is_drain_acknowledged and self._protocol.idle and not self._awaits_drained:
-                    self._awaits_drained = True
-                    self._loop.call_later(DRAINED_SECONDS, self.exit)
+                self._limit_wait_for_drained()
+
+    def _limit_wait_for_drained(self) -> None:
+        """Exit in DRAINED_SECONDS, if only the server's message `drained` is still missing."""
+        is_drain_acknowledged = self._protocol.state is State.DRAIN_ACKNOWLEDGED
+        if is_drain_acknowledged and self._protocol.idle and not self._awaits_drained:
+            self._awaits_drained = True
+            self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
         """Wake the writer when the protocol must next review the size of its reserve of prefetched tasks.

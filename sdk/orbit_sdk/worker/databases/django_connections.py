@@ -1,10 +1,14 @@
 """Resets Django's database connections around each task, as Django does around each web request.
 
 Otherwise a task inherits a connection that the database has closed, or the open transaction of the task before it.
-Nothing here imports Django: in a program without it, these functions do nothing.
+Each way of running a task has its own entry point:
 
-A connection to PostgreSQL or MySQL has a *guard* (`guard.py`), which replaces it after a failover. The guard also tells
-*Orbit's own statements*, such as the relay's, from those of the project's code.
+- `fresh_connections` is for a worker's thread or child process.
+- `borrowed_connections` is for the in-memory Orbit, which runs a task inside the test's own transaction.
+- `ResettingExecutor` and `DatabaseThreads` are for the threads in which coroutines make their queries.
+
+The module also remembers every connection, to close it when its thread ends, and to leave it alone after a fork.
+Nothing here imports Django: in a program without it, these functions do nothing.
 """
 
 import asyncio
@@ -42,8 +46,8 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
     """Reset this thread's connections before and after the block. A failure to do so is printed, not raised.
 
-    With `keeps_own`, a connection that has run only Orbit's own statements stays open even beyond CONN_MAX_AGE. The
-    caller must then close it once no more tasks arrive.
+    With `keeps_own`, a connection that only Orbit has used, and not the project's code, stays open even beyond
+    CONN_MAX_AGE. Celery's child processes use this. They must close the connection once no more tasks arrive.
     """
     reset_connections(keeps_own=keeps_own)
     try:
@@ -72,6 +76,7 @@ def borrowed_connections() -> Iterator[None]:
             with errors_printed(f"resetting the database connection {connection.alias!r}"):
                 _leave_atomic_blocks(connection, depths.get(connection.alias, 0))
                 began_in_autocommit = connection.alias not in in_transaction and connection.settings_dict["AUTOCOMMIT"]
+                # The block has begun a transaction without `atomic`, such as by turning autocommit off.
                 if began_in_autocommit and _is_in_transaction(connection):
                     connection.rollback()
                     connection.set_autocommit(True)
@@ -181,7 +186,10 @@ def known_connections() -> list[Any]:
 
 
 def disown(inherited: list[Any]) -> None:
-    """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
+    """In a forked process, make Django forget the parent's connections, so that queries open new ones.
+
+    They are kept in `_inherited` and never closed, because closing one would end the parent's database session.
+    """
     _inherited.extend(inherited)
     # Django is made to forget its pools too. Otherwise new connections would take the parent's sessions from them.
     _inherited.extend(take_pools())
@@ -189,7 +197,9 @@ def disown(inherited: list[Any]) -> None:
     if connections is None:
         return
     for connection in connections.all(initialized_only=True):
-        if not (connection.vendor == "sqlite" and connection.is_in_memory_db()):
+        # A new connection to an in-memory database would find it empty.
+        is_in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
+        if not is_in_memory:
             _inherited.append(connection)
             del connections[connection.alias]
 
@@ -211,6 +221,7 @@ def _remember(connection: Any, **signal_arguments: Any) -> None:
 
 
 def _watch_new_connections() -> None:
+    """Have Django call `_remember` whenever it opens a connection. Repeated calls do nothing."""
     signals = sys.modules.get("django.db.backends.signals")
     if signals is not None:
         _remember_new_connections(signals)
@@ -243,6 +254,7 @@ def reset_connections(*, keeps_own: bool = False) -> None:
 def _reset(connection: Any, keeps_own: bool) -> bool:
     """Reset one connection, and return whether the next task can use this connection object."""
     connection.queries_log.clear()
+    # On PostgreSQL and MySQL, a guard (`guard.py`) tracks whether the connection has failed, and who has used it.
     guard = guard_of(connection)
     if guard is not None:
         guard.between_tasks()  # This closes a failed connection, and has the next query check a surviving one.
@@ -250,11 +262,11 @@ def _reset(connection: Any, keeps_own: bool) -> bool:
             return True
     if not connection.in_atomic_block:
         connection.close_if_unusable_or_obsolete()
-        if connection.autocommit and _is_in_transaction(connection):
+        if connection.autocommit and _is_in_transaction(connection):  # The task has run BEGIN in plain SQL.
             connection.rollback()
             logger.warning(_LEFT_OPEN, connection.alias)
         return True
-    # Django never reconnects inside an atomic block, and the task that opened this one has ended.
+    # A task has left an atomic block open. Django never reconnects inside one, so this object must be replaced.
     try:
         if connection.connection is not None and not connection.closed_in_transaction:
             connection.connection.rollback()

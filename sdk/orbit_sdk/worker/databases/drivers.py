@@ -17,6 +17,7 @@ _READ_ONLY_SETTINGS = {
 }
 # How a server says that it has no free connection. libpq gives no SQLSTATE for a failure to connect, so PostgreSQL is
 # recognized by parts of its messages, and MySQL by its codes.
+# "too many c" matches both "too many clients" and "too many connections".
 _FULL_TEXTS = ("too many c", "connection slots", "no more connections")
 _FULL_CODES = (1040, 1203, 1226)
 

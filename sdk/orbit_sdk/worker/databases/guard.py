@@ -1,15 +1,18 @@
 """Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/silence.md).
 
-A *connection* is Django's object, and a *session* is the driver's connection inside it. A `Guard` wraps each
-connection. Orbit's *own statements*, such as the relay's, have a time limit, and those of tasks have none. A watchdog
-thread *cuts* an overdue call by shutting down its socket.
+After a failover, an open connection may be closed, may never respond again, or may lead to a server that is now
+read-only. Django would keep using it. So each *connection* (Django's object) gets a `Guard`, which watches the
+*session* (the driver's connection) inside it. A session in one of those three states is *useless*. The guard closes it
+and drains its pool, if any, so that Django connects again. The guard finds a useless session in three ways:
 
-A session that is silent, closed or read-only is *useless*, and is replaced together with the others in its pool. A
-*check* is a query that asks whether the session is read-only, and so also shows that it responds. A check precedes each
-task's first query, unless the session was checked recently.
+1. A call of the driver raises an error that shows it.
+2. A call does not return. A watchdog thread then *cuts* it, by shutting down its socket. Orbit's *own statements*, such
+   as the relay's, are cut after a time limit. A task's statement may be slow on purpose, so it is cut only if the
+   server's machine stops acknowledging packets.
+3. A *check* fails. That is a query, before a task's first one, which asks whether the session is read-only.
 
-A `Request` registers one call of the driver with the watchdog. A request without a time limit is cut only if the
-server's machine acknowledges nothing. To *drain* a pool is to have it replace all its sessions.
+While the main database cannot be reached, a task keeps trying to connect for a while. The guard also records each
+failure, so that `outages.py` can tell an outage from a task's own error.
 """
 
 import math
@@ -40,7 +43,7 @@ TASK_WAIT_SECONDS = 25.0
 RECONNECT_SECONDS = 0.5  # between two tries of a task that waits for a connection
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
-_is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
+_is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)  # true inside `own_statements`
 # Inside `waiting_for_database`, the function that says whether the task was cancelled. With None, nobody waits.
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
@@ -117,10 +120,10 @@ def project_statements() -> Iterator[None]:
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """Keep the block's statements from counting as a task's first query, which is preceded by a check.
+    """Keep the block's statements from using up the check that precedes a task's first query.
 
-    It is for statements that Orbit runs on a task's behalf. The session can still die between those and the first query
-    of the task's own code, so that query must keep its check.
+    It is for statements that Orbit runs on a task's behalf. The task's code may make its first query much later, and
+    the session can die in between, so that query still needs the check.
     """
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
@@ -184,17 +187,22 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        # Whether the session must be checked before the next statement, be that Orbit's or a task's.
+        # A task can have two checks. `_is_check_due` causes one before the next statement, which may be Orbit's own.
+        # Another precedes the first query of the task's code, and `has_served_task` is true once that query was made.
         self._is_check_due = False
-        # Whether the current task has made its first query. If not, that query is preceded by a check, even if Orbit's
-        # own statements have already had one.
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
         self._doublings = 0  # of RESPONSE_SECONDS
-        self.is_used_by_project = True  # False while the session has run only Orbit's own statements.
+        # False while the session has run only Orbit's own statements. Such a session has its original settings, so
+        # `django_connections.py` and `sharing.py` may keep it open for further use.
+        self.is_used_by_project = True
+        self._install()
+
+    def _install(self) -> None:
+        """Replace the connection's methods. Each replacement gets the replaced method as its first argument."""
+        connection = self._connection
         connection.wrap_database_errors = self
-        # Each replacement below gets the method that it replaces as its first argument. `_note_use` gets None instead,
-        # unless other code has already replaced `ensure_connection` on this connection object.
+        # `_note_use` gets None instead, unless other code has already replaced the method on this very object.
         connection.ensure_connection = partial(self._note_use, vars(connection).get("ensure_connection"))
         for name, wrapper in (
             ("get_connection_params", self._with_connect_timeout),
@@ -292,7 +300,22 @@ class Guard:
         return {"connect_timeout": RESPONSE_SECONDS, **get_params()}
 
     def _connect(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
-        """Open a session. A task that may wait keeps trying while the database is unreachable or still read-only."""
+        """Open a session, in place of Django's `get_new_connection`, and reset what the guard knows about it."""
+        session = self._connect_with_waiting(connect, conn_params)
+        if self._pool is not None:
+            pools.note_user(self._connection)
+            _empty_pools.pop(self._connection.alias, None)
+        self._is_check_due = False
+        # A session that a task has just opened needs no check before the task's first query.
+        is_for_task = not _is_own.get()
+        self.is_used_by_project = self.has_served_task = is_for_task
+        has_keepalive_options = any(name.startswith("keepalives") for name in conn_params)
+        if not has_keepalive_options:
+            sockets.enable_keepalive(drivers.descriptor_of(session))
+        return session
+
+    def _connect_with_waiting(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
+        """Return a session. A task that may wait keeps trying while the database is unreachable or still read-only."""
         waits_until = time.monotonic() + TASK_WAIT_SECONDS
         while True:
             try:
@@ -304,23 +327,15 @@ class Guard:
                     raise
             else:
                 if not self._may_wait(waits_until) or not self._is_still_read_only(session):
-                    break
+                    return session
                 session.close()
             time.sleep(RECONNECT_SECONDS)
-        if self._pool is not None:
-            pools.note_user(self._connection)
-            _empty_pools.pop(self._connection.alias, None)
-        self._is_check_due = False
-        self.is_used_by_project = self.has_served_task = not _is_own.get()
-        if not any(name.startswith("keepalives") for name in conn_params):
-            sockets.enable_keepalive(drivers.descriptor_of(session))
-        return session
 
     def _mark_failed_connect(self, error: Exception, waits_until: float) -> None:
         """Mark the error of a failed connect with a `Failure`, which says whether waiting has already been tried.
 
-        A pool waits for a session before it fails, which counts as waiting. The exception is a pool whose sessions are
-        in use: the task itself may be using them all, so the failure is no sign of an outage.
+        `outages.py` takes a failure after waiting as proof of an outage. A pool has always waited before it fails. But
+        if any of its sessions is in use, the pool may just be exhausted, so its wait does not count.
         """
         pool = self._pool
         if pool is None:
@@ -362,7 +377,8 @@ class Guard:
         session = connect()
         if _is_own.get() and not self._is_check_due:  # A background job needs no check: it retries after an error.
             return session
-        # While the whole database is read-only, tasks can still read, and must not keep emptying the pool.
+        # If even a freshly drained pool gives a read-only session, the whole database is read-only. Tasks can still
+        # read then, and replacing more sessions would not help.
         accepts_read_only = pools.seconds_since_drain(pool) < CHECK_SECONDS
         for _ in range(pool.max_size):
             # A session without autocommit is not checked, because the check's query would begin a transaction.
@@ -389,15 +405,19 @@ class Guard:
             self.is_used_by_project = True
         if earlier_wrapper is not None:
             earlier_wrapper()
-        else:  # Test runners replace the method of the class, to forbid and allow queries.
+        else:  # The class's method is looked up each time, because test runners replace it to forbid queries.
             type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
-        """Check the session if that is due, and close it if it is useless. Then run Django's own health check."""
+        """Check the session if that is due, and close it if it is useless. Then run Django's own health check.
+
+        This replaces `close_if_health_check_failed`, which Django calls before it creates a cursor.
+        """
         session = self._connection.connection
         is_due = self._is_check_due
         self._is_check_due = False
-        if not self.has_served_task and not _is_own.get():  # The session may have died since Orbit's own statements.
+        is_first_query_of_task = not self.has_served_task and not _is_own.get()
+        if is_first_query_of_task:  # The session may have died since Orbit's own statements.
             is_due = True
             self.has_served_task = True
         if is_due and session is not None and not self.is_in_transaction and not self._works(session):
@@ -418,7 +438,8 @@ class Guard:
             return False
         _checked_at[session] = time.monotonic()
         self._connection.health_check_done = True  # Django need not run its own check as well.
-        return not is_read_only or accepts_read_only or self._connection.alias != MAIN_ALIAS
+        must_write = self._connection.alias == MAIN_ALIAS and not accepts_read_only
+        return not (is_read_only and must_write)
 
     def _mark_useless(self, session: Any) -> None:
         """Note that the session must be closed, and have its pool replace the others, which may have failed too."""

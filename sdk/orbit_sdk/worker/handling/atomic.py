@@ -1,7 +1,10 @@
-"""Runs atomic tasks and steps through the completion records of a Django project, without importing Django.
+"""Runs atomic tasks and steps, whose writes to a Django project's database must commit exactly once.
 
-A *completion record* is a row with the result of a task or a step. It is committed in the same transaction as the
-function's own writes, so it proves whether they took effect. The Django integration implements `CompletionRecords`.
+The function's result is stored in a *completion record*, in the same transaction as the function's own writes. A later
+attempt that finds the record returns its result, and does not call the function. After a lost worker, the record also
+answers Orbit's inquiry whether the task took effect.
+
+This module must not import Django, so the Django integration implements `CompletionRecords` and registers it here.
 
 If the database is unavailable, the task is *postponed*: its attempt ends with `Suspended`, and Orbit runs it again
 after a pause.
@@ -57,9 +60,13 @@ class CompletionRecords(Protocol):
         """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
-        """Return the committed result, or else bar attempts with fencing tokens up to `last_token` from committing."""
+        """Return the committed result, if there is one.
 
-    async def in_database_thread(self, function: Callable[[], object]) -> object: ...
+        Otherwise return None, and make sure that no attempt with a fencing token up to `last_token` can still commit.
+        """
+
+    async def in_database_thread(self, function: Callable[[], object]) -> object:
+        """Call `function` in a thread in which an async task may make queries."""
 
 
 _records: CompletionRecords | None = None
@@ -157,7 +164,12 @@ def atomic_step(
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
-    """Return a step's committed result. If its function raises, an earlier attempt's result still counts."""
+    """Run an atomic step, and return its committed result.
+
+    Suppose that the function raises, and the task catches the exception and continues as if the step had no effect. An
+    earlier attempt that has lost its lease may still be running, and could commit the step after all. So before the
+    exception is raised, earlier attempts are barred from committing. If one has already committed, its result is used.
+    """
     try:
         return records.run(work, function)
     except RecordUnavailable:
@@ -165,9 +177,8 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
     except Exception:
         if work.ctx.attempt <= 1:
             raise
-        # The task may catch the exception, and continue as if the step had no effect. An earlier attempt may still be
-        # running, and must not commit the step after that. All earlier attempts have lower fencing tokens.
-        committed = records.settle(work, int(work.ctx.fencing_token) - 1)
+        last_earlier_token = int(work.ctx.fencing_token) - 1
+        committed = records.settle(work, last_earlier_token)
         if committed is None:
             raise
         return committed
@@ -175,7 +186,9 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
 
 def postponed(ctx: Caller, reason: object) -> Suspended:
     """Return the exception that makes a task wait for its database."""
-    return Suspended({"until": format_instant(_postpone(ctx, reason))}, is_postponed=ctx.attempt <= DUE_ATTEMPTS_MAX)
+    until = format_instant(_postpone(ctx, reason))
+    counts_as_due = ctx.attempt <= DUE_ATTEMPTS_MAX
+    return Suspended({"until": until}, is_postponed=counts_as_due)
 
 
 def _postpone(ctx: Caller, reason: object) -> datetime:

@@ -1,11 +1,11 @@
 """Defines `ctx`, the first argument of a handler: progress, cancellation, steps and child tasks.
 
-The worker creates a `Context` for each attempt, and sets some of its private members. The integrations use
-`AttemptState`. The logic of steps is in `workflows/`, as generators (`Work`) that yield whatever they must wait for.
-`drive` runs one in a thread and `adrive` in a coroutine, so that both kinds of handler share that code.
+The worker creates a `Context` for each attempt. Its private members are hidden from handlers, but the rest of the
+worker uses them. The Django and Celery integrations reach them through `AttemptState`.
 
-A *branch* is one of a handler's concurrent coroutines or threads. A step with `once=True` is *open* if it has begun and
-its outcome is unknown. A task *hands back* when it ends its attempt between two steps, to continue in a later one.
+The methods for steps and waits check their arguments, and leave the logic to `Steps` (`workflows/steps.py`). So that
+sync and async handlers can share that logic, it is written as generators (`Work`) that yield whatever they must wait
+for. `drive` runs such a generator in a thread, and `adrive` in a coroutine.
 """
 
 from __future__ import annotations
@@ -79,24 +79,26 @@ class Context:
         self.started_at = time.time()
         self.args: list[Any] = []  # of a Django task or an App task; middleware can change them
         self.kwargs: dict[str, Any] = {}
+        # `tasks/execution.py` sets the next two, and `running/execution.py` puts them into the attempt's report.
         self._may_retry = True  # false after an exception that the task's `retry_on` does not list
         self._retry_requested = False  # true after an exception that `retry_on` lists, or after Retry
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
         self._steps: Steps | None = None  # set only for a handler with steps
-        self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
+        self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function  # see `adapt_steps`
         self._step_values = StepValues  # the class that converts a step's result to and from JSON
         self._step_retry: RetryPolicy | None = None  # the task's default for the retries of its steps
         self._retry_on: tuple[type[BaseException], ...] | None = None  # the task's option of that name
         self._coroutine_steps = CoroutineSteps()
-        self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}  # by a child's handler and version
+        # By a child's handler and version, the function with which `gather` restores the types of the child's result.
+        self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
         self._child_keys = ChildKeys()
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
-        # `child` alone submits nothing. This is the handler's name of the last child that no `gather` has followed. The
-        # worker warns if it is still set when the task succeeds.
+        # `child` sets this to the child's handler, and `gather` clears it. If it is still set when the task succeeds,
+        # the worker warns that the child was never submitted.
         self._ungathered: str | None = None
         self._lock = threading.Lock()
 
@@ -263,8 +265,8 @@ class Context:
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
         """Check a step's function and options, and run the step. This implements `step` and `using(…).step`."""
         steps = self._require_steps()
-        if isinstance(name, str) and name in steps.done:
-            self._ungathered = None  # No warning: the skipped step's function may have gathered the child.
+        if isinstance(name, str) and name in steps.done:  # An earlier attempt has recorded it, so it is skipped.
+            self._ungathered = None  # No warning: the skipped function may have gathered the child.
         elif not callable(function):
             raise _not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
@@ -297,7 +299,7 @@ class Context:
         return StepRetry(self, policy, is_default=given is None, retry_on=self._retry_on, may_run_at=self._may_run_at)
 
     def _may_run_at(self, moment: datetime) -> bool:
-        """Whether the task would resume at `moment`. If not, it gets the step's exception and can undo its work."""
+        """Whether a step may be retried at `moment`. If not, the task gets its exception, and can still clean up."""
         is_in_time = self.task.deadline_at is None or moment < self.task.deadline_at
         return is_in_time and self._may_retry and self._cancel_reason not in ("REQUESTED", "DEADLINE")
 
@@ -355,7 +357,8 @@ class Context:
             await self.steps_ended()
             if self._steps is None:
                 raise
-            # `asyncio.gather` raises only its first exception, which may be the wait of another branch.
+            # If one coroutine waits while another's step with `once=True` fails, `asyncio.gather` may raise only the
+            # wait. The step's unknown outcome must take precedence.
             unknown = self._steps.open_step_error
             if unknown is not None and isinstance(error, Suspended):
                 raise unknown from unknown.__cause__
@@ -366,7 +369,7 @@ class Context:
             raise
         were_awaited = await self.steps_ended()
         if self._steps is not None:
-            # A step's snooze or backoff ends the attempt even if its exception never reached the handler's end.
+            # A step has snoozed, or waits for its next try. That ends the attempt, although the handler has returned.
             suspension = self._steps.snooze or self._steps.tries.backoff
             if suspension is not None:
                 if self._steps.open_step_error is not None:
@@ -385,7 +388,7 @@ class Context:
         return await self._coroutine_steps.wait_until_ended()
 
     def require_no_wait(self) -> None:
-        """Raise Fail if the handler returned even though it had been suspended."""
+        """Raise if a handler that has returned had caught the exception that should have ended its attempt."""
         if self._steps is None:
             return
         self._steps.raise_if_handed_back()
@@ -456,12 +459,12 @@ class Context:
 
         This also prepares the task's steps, so that a retry repeats the one that failed.
         """
-        if self._steps is not None and self._steps.tries.is_final(error):
+        if self._steps is not None and self._steps.tries.is_final(error):  # A step with `retry` gets no further try.
             self._may_retry = False
-        if self._steps is not None and not self._steps.in_coroutine:
+        if self._steps is not None and not self._steps.in_coroutine:  # `_await_handler` does this for a coroutine.
             try:
                 error = drive(self._steps.fail(error), perform)
-            except Died as crash:
+            except Died as crash:  # A test has simulated a crash.
                 return crash
         if error in self._conflicts:
             return Fail(STEP_CHANGED, "an earlier attempt published another child at this position: pass a key=")
@@ -497,7 +500,7 @@ class Context:
         submitted different children for this call. Without `strict`, children that differ only in UUIDs and recent
         timestamps get the earlier children's results, and a warning is logged.
         """
-        site = call_site(inspect.currentframe()) if name is None else name
+        site = call_site(inspect.currentframe()) if name is None else name  # It identifies this call across attempts.
         adopted = adopt(self, children)
         self._ungathered = None
         return self._run(self._gather(adopted, return_exceptions, name, site, strict))
@@ -512,7 +515,7 @@ class Context:
         if not children:
             return []
         if name is None:
-            # This gather counts as running, and so does the step that calls it, if any. More mean concurrent branches.
+            # This gather counts as running, and so does the step that calls it, if any. Any other runs concurrently.
             own_count = 1 if steps.current is None else 2
             if steps.wait or self._coroutine_steps.running_count > own_count:
                 raise ConfigError(
@@ -569,9 +572,11 @@ class AttemptState:
         return self._context._retry_requested
 
     def forbid_retry(self) -> None:
+        """Make a failure of this attempt final."""
         self._context._may_retry = False
 
     def forbid_steps(self) -> None:
+        """Make steps and waits raise ConfigError, as for a task without `steps=True`."""
         self._context._steps = None
 
     def adapt_steps(self, adapt: Callable[[StepFunction], StepFunction]) -> None:

@@ -1,15 +1,17 @@
 """Implements the built-in handler `orbit.flow`, which runs a chain, a group or a chord as its children.
 
-Its payload is `{"flow": part, "given": [...]}`. A part is a task (`{"handler", "handler_version", "queue", "args",
-"kwargs", …}`), or `{"chain": [part, …]}`, `{"group": [part, …]}`, `{"chord": [part, …], "then": part}`. `given` holds
-the result of the previous part, which is passed before the part's own arguments.
+The handler goes through the flow in *stages*. For each stage, it submits child tasks with `ctx.gather`, waits for them,
+and passes their results to the next stage. A chain has a stage for each link, a group has one, and a chord has two.
 
-A *stage* is the parts that run in parallel: each link of a chain, a whole group, or either half of a chord. A value is
-*wrapped* if it was converted to JSON, and is marked so that it can be converted back (`encoding/typed_marks.py`).
+The payload is `{"flow": part, "given": [...]}`. A *part* is one of these:
 
-A task part that is `immutable` does not receive the previous result. A flow that is too large for Orbit has a *short*
-form (`large_flows.py`): `shortened` and `expanded` convert its payload, and a short result lists the IDs of a group's
-tasks in place of their results.
+    {"handler": …, "handler_version": …, "queue": …, "args": […], "kwargs": {…}}    a task
+    {"chain": [part, …]}    {"group": [part, …]}    {"chord": [part, …], "then": part}
+
+`given` holds the result of the previous stage, if there is one. A task receives it before its own arguments, unless
+its part is marked `immutable`.
+
+If the payload or a group's result would exceed Orbit's limits, it has a *short* form (`large_flows.py`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -37,7 +39,9 @@ _CANCEL_NOTICE_SECONDS: Final = 60.0  # how long a flow whose parts were refused
 def run_flow(ctx: Context, payload: Any) -> Any:
     """Run a flow, and return its result. If one of its parts fails, the flow fails with that part's error."""
     try:
-        return _with_decimals_marked(ctx, _run(ctx, expanded(payload["flow"]), payload.get("given", [])))
+        flow = expanded(payload["flow"])  # This undoes the short form.
+        result = _run(ctx, flow, payload.get("given", []))
+        return _with_decimals_marked(ctx, result)
     except ChildFailed as failure:
         part = next(outcome for outcome in failure.outcomes if not outcome.succeeded)
         if part.state != "FAILED" or not part.error:
@@ -54,19 +58,19 @@ def run_flow(ctx: Context, payload: Any) -> Any:
 def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
     """Run a chain, a group or a chord in stages, and return its result. Nested flows are children of their own."""
     if "chain" in part:
-        for stage, following in enumerate(part["chain"], start=1):
-            given = _run_stage(ctx, stage, [following], given)
+        for stage, link in enumerate(part["chain"], start=1):
+            given = _run_stage(ctx, stage, [link], given)  # a list with the link's result
         return given[0] if given else None
     if "group" in part:
-        results = _run_stage(ctx, 1, part["group"], given)
+        results = _run_stage(ctx, stage=1, parts=part["group"], given=given)
         if is_larger(_with_decimals_marked(ctx, results), RESULT_BYTES_MAX):
-            # The step that the group's only `ctx.gather` has recorded has the IDs of its tasks.
+            # Return the tasks' IDs instead of their results. The group's `ctx.gather` has recorded the IDs as a step.
             record = GatherRecord.decode(ctx._require_steps().done[gather_name(1)])
             return short_result(record.task_ids)
         return results
     if "chord" in part:
-        results = _run_stage(ctx, 1, part["chord"], given)
-        return _run_stage(ctx, 2, [part["then"]], [results])[0]
+        results = _run_stage(ctx, stage=1, parts=part["chord"], given=given)
+        return _run_stage(ctx, stage=2, parts=[part["then"]], given=[results])[0]
     raise Fail("INVALID_PAYLOAD", "the flow must be a chain, a group or a chord")
 
 
@@ -81,7 +85,9 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
-    for child in children:  # Results stay wrapped, for the next part or the flow's handle to restore.
+    # A result such as a UUID arrives *wrapped*: as JSON with a mark. `gather` must not convert it back, because it is
+    # passed on as JSON to the next part or to the flow's caller.
+    for child in children:
         ctx._result_readers[child.handler, child.handler_version] = lambda result: result
     children = [replace(child, expires_in_ms=_shortest(child.expires_in_ms, expires_in_ms)) for child in children]
     return ctx.gather(children)
@@ -102,8 +108,8 @@ def _with_decimals_marked(ctx: Context, value: Any) -> Any:
 def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> SubmitTask:
     """Return the child task that runs a part.
 
-    If the previous results do not fit into its payload, they are left out, unless a task would receive them. In that
-    case, this raises Fail.
+    The previous results may be too large for its payload. This raises Fail if a task in the part needs them, and
+    otherwise leaves them out.
     """
     payload = _payload(ctx, part, given)
     if has_short_result(given) or is_larger(payload, PAYLOAD_BYTES_MAX):
@@ -112,7 +118,7 @@ def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Submi
             rule = f"with the previous results, the arguments of {receiver} exceed {PAYLOAD_BYTES_MAX} bytes"
             raise Fail("PAYLOAD_TOO_LARGE", f"{rule}: store the data and return its ID, or use ctx.gather()")
         payload = _payload(ctx, part, [])
-    if "handler" not in part:
+    if _is_nested_flow(part):
         return ctx.child(FLOW_HANDLER, payload, version=FLOW_VERSION, retry=RetryPolicy.safe())
     retry = part.get("retry")
     return ctx.child(
@@ -131,12 +137,16 @@ def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Submi
 
 def _payload(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
     """Return the payload of a part's child: a nested flow, or the arguments of a task."""
-    if "handler" not in part:
+    if _is_nested_flow(part):
         return shortened(_with_decimals_marked(ctx, {"flow": part, "given": given}))
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]
     # A group's result is a list whose items are wrapped one by one. The task needs the list wrapped as a whole.
     args = [wrapped(unwrapped(value)) if is_wrapped(value) else value for value in args]
     return _with_decimals_marked(ctx, payload_of(args, part["kwargs"]))
+
+
+def _is_nested_flow(part: Mapping[str, Any]) -> bool:
+    return "handler" not in part
 
 
 def _receiver(part: Mapping[str, Any]) -> str | None:

@@ -69,8 +69,8 @@ class Handler:
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`, or an
     # older server leaves that option out of its offer.
     sensitive: bool = False
-    # If True, a lost lease neither kills the handler nor frees its slot. This does not apply to a task that is safe to
-    # repeat, or that must not run alongside others (`OfferedTask.repeatable` and `exclusive`).
+    # The Celery integration sets the next two. With `outlives_lease`, a lost lease neither kills the handler nor frees
+    # its slot. `ActiveAttempts.start` exempts a task that is safe to repeat, or that must not run alongside others.
     outlives_lease: bool = False
     # The worker calls this after it has killed the handler's process at the request of an overseer
     # (`running/overseers.py`), such as for a time limit.
@@ -133,9 +133,7 @@ class Handlers:
             raise ConfigError(f"handler {name!r} version {version!r} is already registered")
         if len(self._handlers) >= HELLO_HANDLERS_MAX:
             raise ConfigError(f"a worker can have at most {HELLO_HANDLERS_MAX} handlers")
-        size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1  # with its comma
-        if reconcile is not None:
-            size += _DECLARATION_BYTES
+        size = _size_in_hello(name, version, has_reconcile=reconcile is not None)
         if self._announced_bytes + size > _ANNOUNCED_BYTES_MAX:
             raise ConfigError(f"the names of a worker's handlers must fit into {_ANNOUNCED_BYTES_MAX} bytes of JSON")
         is_coroutine = inspect.iscoroutinefunction(function)
@@ -164,6 +162,12 @@ class Handlers:
         self._handlers[name, version] = replace(self._handlers[name, version], outlives_lease=True, on_kill=on_kill)
 
 
+def _size_in_hello(name: str, version: str, *, has_reconcile: bool) -> int:
+    """Return the most bytes that a handler's item adds to the message `hello`."""
+    size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1  # with its comma
+    return size + _DECLARATION_BYTES if has_reconcile else size
+
+
 def _handler(
     name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool, sensitive: bool = False
 ) -> Handler:
@@ -184,7 +188,8 @@ def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
         raise ConfigError(f"{name}: a handler must take two arguments, the context and the payload")
     if takes_any_number or parameters[1].annotation is parameters[1].empty:
         return None
-    # Only this one annotation is resolved: the others may name what is imported for type checkers alone.
+    # The function's other annotations may name classes that are imported only for type checkers, and would fail to
+    # resolve. So the payload's annotation is put on a class of its own, and resolved there.
     holder = type("Holder", (), {"__annotations__": {"payload": parameters[1].annotation}})
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     try:

@@ -1,9 +1,13 @@
 """Follows each attempt from the start of its handler until that handler and its observers have ended.
 
-*Observers* are the code that runs in a handler's thread once its outcome is known: log handlers, signal receivers and
-cleanup. If they block, the outcome is reported without them, and the attempt *lingers*. A handler is *stuck* if it
-keeps running well after its attempt has lost its lease or timed out. Either way, its slot is reused, and a blocked
-thread is replaced.
+Normally a handler returns, its observers (log handlers, signal receivers and cleanup) run in its thread, and
+`report_ended` passes the outcome to the protocol. Two things can block that thread, and Python cannot kill it:
+
+- The observers block. `report_known_outcomes` then reports the outcome without them, and the attempt *lingers*.
+- The handler keeps running well after its attempt has lost its lease or timed out. It is *stuck*, and is given up with
+  `abandon`.
+
+Either way, the slot is reused, and a new thread replaces the blocked one. `BlockageMonitor` calls those two methods.
 """
 
 from orbit_sdk.worker.handling.context import Context
@@ -52,8 +56,9 @@ class ActiveAttempts:
         """Run a handler in its thread, coroutine or child process."""
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        # An attempt is *awaited* if the server delays the task's next run until this one ends, even after a lost lease.
-        # Such an attempt may continue without its lease, unless the task must not run alongside others.
+        # Only Celery's handlers have `outlives_lease`. If such a task is not safe to repeat, its attempt is *awaited*:
+        # even after a lost lease, the server delays the task's next run until the attempt ends. So the handler may
+        # continue without its lease, unless a limit says what may run alongside it (`exclusive`).
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
@@ -72,11 +77,11 @@ class ActiveAttempts:
         """Report the attempts whose handlers and observers have returned, and retire any surplus threads."""
         for attempt, report in self._inbox.take_ended():
             run_in = self._run_in.pop(attempt.attempt_id, None)
-            was_reported = self.lingering.ended(attempt)  # True if its observers had blocked.
+            was_lingering = self.lingering.ended(attempt)
             was_stuck = False
-            if not was_reported:
+            if not was_lingering:  # A lingering attempt's outcome is already reported.
                 was_stuck = self._report(attempt, report)
-            was_replaced = was_reported or was_stuck
+            was_replaced = was_lingering or was_stuck
             # A lingering or stuck attempt's thread was replaced and is now free again, so the pool has one too many.
             if was_replaced and run_in is not RunIn.COROUTINE:
                 self._runners.threads.retire_one()
@@ -99,7 +104,10 @@ class ActiveAttempts:
                 self._runners.threads.replace_stuck()
 
     def _report(self, attempt: Attempt, report: Report | None) -> bool:
-        """Pass an outcome to the protocol. Returns whether its handler was stuck."""
+        """Pass an outcome to the protocol, and return whether its handler was stuck.
+
+        Without a `report`, the attempt's lease is left to expire.
+        """
         self._inbox.forward_progress_of(attempt)
         self._contexts.pop(attempt.attempt_id, None)
         self._pulse.end(attempt.attempt_id)

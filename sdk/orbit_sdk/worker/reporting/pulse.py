@@ -55,11 +55,12 @@ class Pulse:
     def _correct_deadline(self) -> None:
         """Send a beat at once if the deadline in the previous one is no longer about right.
 
-        A reported deadline that is too early would get the process killed. One that is too late would keep a hung
-        process alive. It may be late by the margin that `_report` adds, and by one more beat.
+        If the reported deadline is too early, the supervisor could kill a task that is within its timeout. If it is too
+        late, a hung process would stay alive.
         """
         deadline = max(self._deadlines.values())
-        if not deadline <= self._reported_deadline <= deadline + 2 * BEAT_SECONDS:
+        latest_acceptable = deadline + 2 * BEAT_SECONDS  # the margin that `_report` adds, and one more beat
+        if not deadline <= self._reported_deadline <= latest_acceptable:
             self._report()
 
     def _report(self) -> None:

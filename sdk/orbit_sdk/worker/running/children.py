@@ -109,9 +109,14 @@ class Child:
     ) -> Report:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone.
 
-        Meanwhile, tell the child about a cancellation, a renewed lease or new credentials, and pass on its log lines
-        and progress. Kill it if it outlasts its timeout, or if its overseer says so (see `overseers.py`). Also kill it
-        soon after its lease is lost, unless the attempt may outlive its lease and the server lets it continue.
+        Until the report arrives, each round of the loop does three things:
+
+        1. It tells the child about a cancellation, a renewed lease or new credentials.
+        2. It handles one message from the child, such as a log line.
+        3. It calls the job's overseer, if the child has set one.
+
+        The child is killed if it outlasts its timeout, or if its overseer says so. It is also killed soon after its
+        lease is lost, unless the attempt may outlive its lease and the server lets it continue.
         """
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent_cancel_reason: str | None = None
@@ -144,11 +149,11 @@ class Child:
                         context.progress(*progress)
 
             if overseer is None:
-                # The checks below are for Celery tasks. One that has no overseer is outside its function, and the
-                # code around that function is allowed to finish.
+                # Only a Celery task sets an overseer. While it has none, it is outside its function, and the code
+                # around that function is allowed to finish.
                 continue
-            # The server delays the task's next run until this attempt ends, and has refused to let it continue.
             if attempt.is_awaited and attempt.must_stop:
+                # The server has not allowed the attempt to continue, and the task's next run waits for its end.
                 break
             if context.cancel_reason != sent_cancel_reason:
                 # The child must be told of the cancellation first, because calling the overseer can block on a
@@ -166,8 +171,8 @@ class Child:
     def _kill_for_overseer(self) -> None:
         """Kill the child at its overseer's request.
 
-        An overseer's report is void once the child has replaced that overseer. This raises EOFError if the child did so
-        just before the kill.
+        The task's function may have returned just before the kill, and the child then has dismissed its overseer. The
+        overseer's report, such as of an exceeded time limit, would be wrong. So this raises EOFError in that case.
         """
         self.kill()
         self._process.join(_STATUS_SECONDS)
@@ -191,7 +196,8 @@ class Child:
         """
         deadline = elapsed() + timeout
         with suppress(OSError):  # It was ended before.
-            self._pipe.poll(timeout)  # This also works for a child whose template has died.
+            # The pipe becomes readable when the child exits. Unlike `join`, this works even if the template has died.
+            self._pipe.poll(timeout)
         self._pipe.close()
         self._process.join(max(0.0, deadline - elapsed()))
         if not spares_descendants or self._process.exitcode != 0:

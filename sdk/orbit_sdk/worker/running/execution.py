@@ -40,10 +40,10 @@ def execute(
 
 
 def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
-    # These calls set the attempt's context variables: where its log lines go, whether its submissions may repeat ones
-    # from before a restore, and how to warn if it keeps its slot while it waits for another task.
-    writer.set(context._write_log)
+    writer.set(context._write_log)  # `TaskLogHandler` copies log records to the task's log through this.
+    # After a restore from a backup, this marks the attempt's submissions as possible repeats.
     attempt_scope.begin(context.fencing_token, context.task.origin)
+    # The client logs a warning through this if the handler occupies its slot while it waits for another task.
     slot_waits.begin(context.task.handler, context.log.warning)
     _ending.set(ending)
     if context._steps is not None:
@@ -86,7 +86,11 @@ async def execute_coroutine(
 
 
 def will_return(result: object, *, has_receivers: bool) -> None:
-    """Announce the running handler's result early. A handler calls this before it runs observers of its own."""
+    """Announce the running handler's result before the handler returns it.
+
+    The handler of a Django task sends the signal `task_finished` before it returns. It calls this first, so that the
+    worker can report the result even if a receiver blocks. `has_receivers` makes the worker wait longer for them.
+    """
     ending = _ending.get()
     if ending is not None:
         ending.announce(partial(outcomes.report_of_result, result), has_receivers)
@@ -105,9 +109,9 @@ class _Ending:
 
     context: Context
     with_traceback: bool
-    on_outcome: OnOutcome | None
-    # The exception that the caller was handling when the attempt began, which can happen without a worker. Its
-    # variables must not be freed.
+    on_outcome: OnOutcome | None  # None once it has been called
+    # Without a worker, such as in a test, an attempt can begin inside its caller's `except` block. This is the
+    # exception that the caller is handling, whose variables must not be freed.
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
     def announce(self, outcome: KnownOutcome, has_receivers: bool = False) -> None:
@@ -150,6 +154,7 @@ class _Ending:
         return self.conclude(report, raised, error)
 
 
+# The ending of the attempt that runs in this thread, for `will_return` and `will_raise`.
 _ending: contextvars.ContextVar[_Ending | None] = contextvars.ContextVar("orbit_ending", default=None)
 
 

@@ -1,11 +1,14 @@
 """Runs the coroutines of attempts that have a thread, such as async Django tasks, in one event loop per process.
 
-A module-level client, such as an HTTP client, binds its network connections to a loop, so attempts must share one that
-lasts as long as the process. But a task that blocks that loop delays the others. Such a task gets a new loop for each
-attempt instead, unless it keeps such connections open. A watching thread finds blocking tasks by probing the loop.
+A module-level client, such as an HTTP client, binds its network connections to a loop. If each attempt had a new loop,
+the client would break in the second attempt. So attempts share one loop, which lasts as long as the process.
 
-A *probe* is a callback whose delay shows how long the loop is blocked. "Task" and `name` mean an Orbit task and its
-handler's name, unless the text says "asyncio task".
+But a task that blocks the shared loop, such as with `time.sleep`, delays all the others. To find such a task, a
+watching thread sends the loop a *probe*: a callback that should run at once. While the probe is overdue, the time is
+charged to the task whose code is running. After BLOCKING_SECONDS, that task gets a new loop for each attempt. It stays
+in the shared loop only if it keeps sockets open there, which `_Selector` detects.
+
+"Task" and `name` mean an Orbit task and its handler's name, unless the text says "asyncio task".
 """
 
 import asyncio
@@ -53,8 +56,8 @@ class _Run:
 
     name: str
     has_blocked: bool = False
-    sockets: dict[int, int | None] = field(default_factory=dict)  # inodes by descriptor
-    subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # those that end with the attempt
+    sockets: dict[int, int | None] = field(default_factory=dict)  # the inode of each socket it used, by descriptor
+    subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # the asyncio tasks to cancel when the attempt ends
 
     def has_connections(self) -> bool:
         """Whether a socket that this attempt has used is still open."""
@@ -75,7 +78,9 @@ class _LastingLoop:
 
     def _reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._entry = threading.Lock()  # Attempts enter one by one, so each sees if its predecessor blocks.
+        # This lock lets attempts into the loop one at a time. If the first of ten blocks the loop at once, the other
+        # nine are still outside, and can use new loops instead.
+        self._entry = threading.Lock()
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._runs: set[_Run] = set()
         self._owners: dict[asyncio.Task[Any] | None, _Run] = {}  # the attempt that each asyncio task belongs to
@@ -106,7 +111,10 @@ class _LastingLoop:
         return result
 
     def held_up_seconds(self) -> float:
-        """Return for how long the loop has been blocked now, or 0 unless several attempts are in it."""
+        """Return for how long one attempt has been blocking others in the loop. It is 0 for an attempt that is alone.
+
+        `BlockageMonitor` reads this to decide whether a stuck handler makes a restart necessary.
+        """
         return self._blocked_seconds if len(self._runs) > 1 else 0.0
 
     # -- In the attempt's thread
@@ -116,33 +124,35 @@ class _LastingLoop:
 
         If it returns the loop, the lock `_entry` stays locked until `_await` runs there.
         """
-        if _current.get() is not None or is_in_event_loop():  # Waiting for the loop could deadlock.
+        # The caller may be part of an attempt that is already in the loop. Waiting for the loop could then deadlock.
+        if _current.get() is not None or is_in_event_loop():
             return None
         blocked_seconds_max = WAIT_SECONDS_MAX
         if task.attempt_timeout_ms is not None:
             # An attempt waits for a blocked loop for at most a quarter of its timeout.
             blocked_seconds_max = min(blocked_seconds_max, task.attempt_timeout_ms / 1000 / 4)
 
-        def wait_for(wait: Callable[..., bool]) -> bool:
+        def wait_unless_blocked(wait: Callable[..., bool]) -> bool:
             """Call `wait` until it succeeds. Give up if the loop stays blocked, or the task needs its own loop."""
             while self._blocked_seconds < blocked_seconds_max and not self._needs_own_loop(task.handler):
                 if wait(timeout=_SAMPLE_SECONDS):
                     return True
             return False
 
-        if not wait_for(self._entry.acquire):
+        if not wait_unless_blocked(self._entry.acquire):
             return None
-        is_free = False
+        loop_responds = False
         try:
             if self._loop is None:
                 self._loop = self._start()
             loop = self._loop
             self._needs_watching.set()
-            is_free = wait_for(_probe(loop).wait)
+            answered = _probe(loop)
+            loop_responds = wait_unless_blocked(answered.wait)
         finally:
-            if not is_free:
+            if not loop_responds:
                 self._entry.release()
-        return loop if is_free else None
+        return loop if loop_responds else None
 
     def _needs_own_loop(self, name: str) -> bool:
         """Whether the task is known to block the loop, and has no open connections that are bound to it."""
@@ -219,6 +229,7 @@ class _LastingLoop:
             time.sleep(_SAMPLE_SECONDS)
 
     def _charge_sample_to(self, run: _Run | None) -> None:
+        """Add _SAMPLE_SECONDS to the time for which this attempt's task has blocked the loop. None is no attempt."""
         if run is None:
             return
         run.has_blocked = True
@@ -230,7 +241,7 @@ class _LastingLoop:
 
 
 class _Selector(selectors.DefaultSelector):
-    """Records which attempt uses which socket."""
+    """The loop's selector, with which asyncio registers each socket that it waits for. It notes who uses it."""
 
     def register(self, fileobj: Any, events: int, data: object = None) -> selectors.SelectorKey:
         key = super().register(fileobj, events, data)
@@ -274,7 +285,11 @@ def _is_importing(thread: threading.Thread) -> bool:
 
 
 def _is_called_by_a_library(task_name: str) -> bool:
-    """Whether asyncio's caller is in an installed package other than that of the task."""
+    """Whether the code that is creating an asyncio task belongs to a library.
+
+    That code is the nearest frame outside asyncio and Orbit. It counts as a library if its file is in `site-packages`
+    or `dist-packages`, unless it is in the same top-level package as the task.
+    """
     for frame, _ in traceback.walk_stack(sys._getframe()):
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         if package not in ("asyncio", "orbit_sdk"):

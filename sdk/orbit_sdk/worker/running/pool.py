@@ -1,8 +1,12 @@
 """Keeps the child processes in which handlers run. A thread of the worker supervises each busy child.
 
 These are processes of the operating system, for handlers with `process=True` and for Celery's prefork pool.
-`children.py` controls one of them, and `processes.py` is the code inside it. Each has an *index*, which its replacement
-takes over.
+`children.py` controls one of them, and `processes.py` is the code inside it.
+
+`execute` takes an idle child, runs one attempt in it, and gives it back. Starting and ending a child is slow, so both
+happen in a thread of their own, and a future stands for the child that is starting. Each child has an *index*. A child
+whose index is below the pool's `size` is replaced when it ends, and its successor takes over the index. Any other child
+was started on demand, and is not replaced.
 """
 
 import enum
@@ -54,7 +58,7 @@ class PoolOptions:
     start: StartProcess = spawn
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
     routine: Routine = Routine()  # each child's setup, and its limits of tasks and memory
-    on_loss: Callable[[Context, Loss, str], Report | None] = report_of_loss
+    on_loss: Callable[[Context, Loss, str], Report | None] = report_of_loss  # builds the report if a child gives none
 
 
 class Pool:
@@ -69,7 +73,7 @@ class Pool:
         # The children without a job. The future of one that is still starting is not done yet.
         self._idle: list[Future[Child]] = []
         self._busy: set[Child] = set()
-        self._replacing: list[threading.Thread] = []
+        self._replacing: list[threading.Thread] = []  # the threads that are ending or starting a child
         self._is_closed = False
         self._check_at = 0.0  # when `maintain` next looks for dead children
 
@@ -104,17 +108,18 @@ class Pool:
             if context.cancelled:  # while the child was starting
                 return Report("CANCELED")
             return child.run(job, context, attempt, lambda: self.credentials, note_outcome)
-        except (EOFError, OSError):
+        except (EOFError, OSError):  # The child has died, or was killed.
             child.end()
             ending = "was stopped by its worker's shutdown" if self._is_closed else child.describe_exit()
             message = f"the process that ran the task {handler.name} {ending}"
             loss = Loss.INTERRUPTED if self._is_closed else Loss.DIED
-            note_outcome(Outcome(known_report or self._options.on_loss(context, loss, message)))
+            report = known_report or self._options.on_loss(context, loss, message)
+            note_outcome(Outcome(report))  # The worker gets it before the logging below, which could block.
             if loss is Loss.DIED:
-                # A child that stalls, or holds its GIL, is killed before it can report its own hang.
+                # A child normally logs that its task has outlasted the timeout. A frozen child cannot, so say it here.
                 is_overdue = elapsed() >= attempt.hard_deadline
                 context.log.error("%s%s", message, " after the task exceeded its timeout" if is_overdue else "")
-            return known_report
+            return report
         except BaseException:
             child.kill()
             raise
@@ -125,7 +130,7 @@ class Pool:
         """Begin to start the children that the pool lacks."""
         with self._lock:
             missing = [index for index in range(self._options.size) if index not in self._children]
-            return [self._replace(index, None) for index in missing]
+            return [self._replace(index, old=None) for index in missing]
 
     def maintain(self, now: float) -> None:
         """Replace the children that were killed while idle, as when memory ran out. Never blocks."""
@@ -140,7 +145,7 @@ class Pool:
 
     @property
     def unready(self) -> int:
-        """The number of children that are starting, and for which no task waits."""
+        """The number of children that are starting, and for which no task waits. Their slots get no task yet."""
         with self._lock:
             return sum(not future.done() for future in self._idle)
 
@@ -188,7 +193,7 @@ class Pool:
                 if not self._is_closed and (is_new or not child.has_died_idle):
                     self._busy.add(child)
                     return child
-                self._replace(child.index, child)
+                self._replace(child.index, child)  # It cannot be used, so end it and try another.
 
     def _require_open(self) -> None:
         if self._is_closed:
@@ -200,7 +205,7 @@ class Pool:
         if self._idle:
             return self._idle[0]
         free_index = next(index for index in itertools.count() if index not in self._children)
-        return self._replace(free_index, None)
+        return self._replace(free_index, old=None)
 
     def _give_back(self, child: Child) -> None:
         """Make a child idle after its job, or end it if it can take no other."""
@@ -216,8 +221,8 @@ class Pool:
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
         """In another thread, end `old` and start the next child with that index. The caller holds the lock.
 
-        Without `old`, a child is always started. If the index of `old` is beyond the pool's size, `old` gets no
-        successor, and the returned future never resolves.
+        The returned future stands for the new child, and is added to `_idle`. If `old` is None, there is nothing to
+        end. If `old` was started on demand, beyond the pool's size, it gets no successor, and the future is unused.
         """
         future: Future[Child] = Future()
         future.add_done_callback(lambda _: self._on_started())
@@ -239,7 +244,10 @@ class Pool:
         return future
 
     def _renew(self, index: int, old: Child | None, future: Future[Child] | None) -> None:
-        """End `old`, if any, and start a successor if `future` waits for one. Without a successor, free the index."""
+        """Do the work of `_replace`, in its thread: end `old`, if any, and resolve `future` with a new child.
+
+        If `future` is None, or the child does not start, the index becomes free.
+        """
         if old is not None:
             old.ask_to_exit()
             old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)

@@ -88,8 +88,8 @@ class Routine:
     """What the children of a pool do besides their jobs. It must be picklable."""
 
     set_up: Callable[[int], None] | None = None  # gets the child's index in the pool
-    around_job: Callable[[], AbstractContextManager[object]] = fresh_connections
-    on_idle: Callable[[], None] | None = None
+    around_job: Callable[[], AbstractContextManager[object]] = fresh_connections  # is entered for each job
+    on_idle: Callable[[], None] | None = None  # is called after IDLE_SECONDS without a job
     max_tasks: int | None = None
     max_memory_kib: int | None = None
 
@@ -99,7 +99,11 @@ class Routine:
 
 
 class PreparedCall:
-    """A handler's function that a child loads before the attempt begins, because loading may set up tracing."""
+    """Stands in for a handler's function that the child has yet to load, as for a Django task with `process=True`.
+
+    The child calls `prepare` before the attempt begins. Loading the project may set up tracing, and the attempt would
+    have no span if that happened only in the call.
+    """
 
     def __init__(self, load: Callable[[], Callable[[Context, Any], object]]) -> None:
         self._load = load
@@ -118,9 +122,9 @@ class PreparedCall:
 
 
 def is_spawned_child() -> bool:
-    """Whether this process is a child that is importing the main program, whose `worker.run()` is not meant for it.
+    """Whether this process is a spawned child that is still importing the main program.
 
-    `multiprocessing` makes the same check before it starts a process.
+    That program may call `worker.run()` at its top level. `Worker` checks this, so that the child starts no worker.
     """
     return is_importing_main_module()
 
@@ -129,8 +133,19 @@ def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None =
     """Run jobs until the worker asks this child to exit.
 
     Return True if that is because the worker stops, and False if the child has reached a limit and is being replaced.
+    `template.py` needs to know, to decide which exit handlers run.
     """
     inherit_json_output()
+    _separate_from_worker(pipe)
+    # Processes that handlers fork must not inherit this child's signal handlers, pipe or database connections.
+    with guarded_forks(in_main_thread=True):
+        runner = _JobRunner(pipe, credentials, routine or Routine())
+        runner.run(index)
+    return not runner.is_replaced
+
+
+def _separate_from_worker(pipe: Connection) -> None:
+    """Make this child ignore stop signals, lead its own process group, and keep its pipe from its subprocesses."""
     for number in STOP_SIGNALS:  # a service manager sends them to every process of the worker
         # Not SIG_IGN, which programs that a handler starts would inherit.
         signal.signal(number, lambda number, frame: None)
@@ -143,11 +158,6 @@ def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None =
     detach_on_fork(pipe)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # A child that has to be killed cannot flush its output.
-    # Processes that handlers fork must not inherit this child's signal handlers, pipe or database connections.
-    with guarded_forks(in_main_thread=True):
-        runner = _JobRunner(pipe, credentials, routine or Routine())
-        runner.run(index)
-    return not runner.is_replaced
 
 
 # Pickles contain the names with an underscore. Those must stay, because after an upgrade in place a worker and its
@@ -237,7 +247,8 @@ class _JobRunner:
         """Send the job's progress, or leave it to a thread if the last was sent within PROGRESS_SECONDS."""
         with self._lock:
             if job is self._running:
-                if not self._next_progress_at:
+                has_sending_thread = bool(self._next_progress_at)
+                if not has_sending_thread:
                     threading.Thread(target=self._send_progress_regularly, daemon=True).start()
                 self._unsent_progress = progress
                 if elapsed() >= self._next_progress_at:
@@ -261,7 +272,10 @@ class _JobRunner:
             self._next_progress_at = elapsed() + PROGRESS_SECONDS
 
     def _listen(self) -> None:
-        """Handle the worker's messages, and watch the running job's lease between them."""
+        """Handle the worker's messages, and watch the running job's lease between them.
+
+        A message is None (exit), a `_Job`, or a tuple with the running job's new status.
+        """
         context: Context | None = None
         lease_ends_at = math.inf
         cancel_reason: str | None = None
@@ -272,7 +286,7 @@ class _JobRunner:
                 message = self._pipe.recv()
             except (EOFError, OSError):
                 _exit_with_descendants()  # The worker has exited or has closed this child's pipe.
-            except BaseException as error:  # the handler's module cannot be imported here
+            except BaseException as error:  # Unpickling a job imports its handler's module, which has failed.
                 reason = f"the handler cannot be loaded in its process: {error}"
                 self._send(None, failure("HANDLER_NOT_LOADED", reason, retryable=True))
                 continue
@@ -313,7 +327,8 @@ class _JobRunner:
     def _watch_lease(self, context: Context, ends_at: float, *, worker_knows: bool) -> None:
         """Wait for the worker's next message. If the lease ends first, cancel the handler; later, end the process.
 
-        `worker_knows` means that the worker itself has reported the lost lease, and so is not frozen.
+        Any message from the worker ends the wait, and `_listen` then calls this again. `worker_knows` means that the
+        worker itself has reported the lost lease. So it is not frozen, and can stop a job with `outlives_lease`.
         """
         if self._pipe.poll(max(0.0, ends_at - elapsed())):
             return

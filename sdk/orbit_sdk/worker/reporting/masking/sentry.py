@@ -1,11 +1,8 @@
 """Hides the arguments of sensitive tasks in what Sentry sends, if the program has set it up.
 
-It uses the client's `before_…` options. An event processor would run too early, before Sentry has added a Celery task's
-arguments and the current stack to the event.
-
-A `Mask` replaces sensitive values with `***`. `mask_for(error)` returns the running task's mask, or else the one
-attached to the exception, or None. Masked log records carry a *copy* of their exception, and `original_of` returns the
-real one.
+Sentry calls its client's `before_…` hooks just before it sends an item, such as an event. This module replaces each of
+them with a `_Hook`, which removes local variables from the item and replaces the task's arguments with `***`. An event
+processor would run too early, before Sentry has added a Celery task's arguments and the current stack to the event.
 """
 
 import sys
@@ -71,11 +68,14 @@ class _Hook:
 
     own: Callable[[Item, Item], Item | None] | None
     options: Mapping[str, Any] = field(repr=False, compare=False)
-    is_for_errors: bool
+    is_for_errors: bool  # It replaces `before_send`, the hook for error events.
 
     def __call__(self, given: Item, hint: Item) -> Item | None:
+        """Return the masked item, or None to make Sentry drop it. The `hint` has the item's exception, if any."""
         error = hint["exc_info"][1] if hint and hint.get("exc_info") else None
-        if error is not None and error is not original_of(error):  # It is the masked copy from a log record.
+        # A masked log record carries only a copy of its exception (`exceptions.py`). The program's hook and Sentry's
+        # options expect the real exception, so it is put back.
+        if error is not None and error is not original_of(error):
             error = original_of(error)
             hint["exc_info"] = exc_info_of(error)  # Sentry passes the same hint to `error_sampler` afterwards.
             if self.is_for_errors and self._is_ignored(error):
@@ -83,7 +83,7 @@ class _Hook:
         item = given if self.own is None else self.own(given, hint)
         if item is None:
             return None
-        mask = mask_for(error)
+        mask = mask_for(error)  # None unless a sensitive task is running, or has raised this exception.
         _drop_variables(item, only_orbits=mask is None)
         if mask is None:
             return item
@@ -103,13 +103,13 @@ class _Hook:
 def _drop_variables(item: Item, *, only_orbits: bool) -> None:
     """Remove local variables, SQL parameters and Celery's arguments from an item.
 
-    With `only_orbits`, this applies only to Orbit's own frames and queries. Those can contain the payload of any task,
-    so their values are never sent.
+    `only_orbits` is for an item that concerns no sensitive task. It keeps the program's values, but Orbit's own frames
+    and queries still lose theirs, because they can contain the payload of any task.
     """
     for frame in _frames_in(item):
         if not only_orbits or str(frame.get("module")).startswith("orbit_sdk."):
             frame.pop("vars", None)
-    for query in (item, *(item.get("spans") or ())):
+    for query in (item, *(item.get("spans") or ())):  # A query is the item itself, or one of its spans.
         data = query.get("data")
         if isinstance(data, dict) and "db.params" in data:
             sql = str(query.get("message") or query.get("description"))

@@ -1,4 +1,8 @@
-"""Replaces the values of a sensitive task's arguments in texts, and finds the mask that applies to a report."""
+"""Replaces the values of a sensitive task's arguments in texts, and finds the mask that applies to a report.
+
+A `Mask` collects every string and number in a task's payload. A log line or an error may show such a value in another
+form, such as escaped by `repr` or quoted in a URL, so the mask searches each text for all those forms.
+"""
 
 import json
 import re
@@ -32,19 +36,14 @@ class Mask:
 
     def __init__(self, payload: object, *, in_logging: bool = True) -> None:
         self.in_logging = in_logging
-        match payload:
-            # A Celery task's member "celery" is not masked, because logs must keep the task's name and Celery's ID.
-            case {"celery": {"reference": str()}, **arguments}:
-                payload = arguments
-        if isinstance(payload, dict) and {"args", "kwargs"} <= payload.keys() <= _CALL_MEMBERS:
-            payload = [payload["args"], payload["kwargs"]]  # Logs must keep the result's ID.
-        self._values = set(values_in(payload))  # The task may change its payload later.
+        self._values = set(values_in(_secret_part(payload)))  # They are copied, because the task may change them later.
 
     def add(self, values: set[str]) -> None:
         self._values = self._values | values
         vars(self).pop("_forms", None)  # The cached property is computed again.
 
     def __call__(self, text: str) -> str:
+        """Return the masked text. A short value is masked only as a whole word: 123 is not masked in 41235."""
         for form in self._forms:
             if len(form) >= _DISTINCT_LENGTH:
                 text = text.replace(form, MASK)
@@ -70,7 +69,8 @@ class Mask:
             items = [self.in_data(item, within) for item in value]
             return items if isinstance(value, list) else tuple(items)
         text = text_of(value)
-        with_repr = "" if isinstance(value, str) else text_of([value])  # A list shows the `repr` of its items.
+        # An object's `repr` may show an argument that its `str` does not. The text of a list has its items' `repr`.
+        with_repr = "" if isinstance(value, str) else text_of([value])
         hidden = self(text)
         is_harmless = hidden == text and self(with_repr) == with_repr
         return value if is_harmless else hidden
@@ -93,6 +93,16 @@ class Mask:
             forms.update((value, *escaped, quote(encoded), quote_plus(encoded), *_TOKEN.findall(value)))
             forms.update(printed_forms(value))
         return sorted((form for form in forms if len(form) >= len(MASK)), key=lambda form: (-len(form), form))
+
+
+def _secret_part(payload: object) -> object:
+    """Return the payload without the members that logs must keep, such as a task's name and its result's ID."""
+    match payload:
+        case {"celery": {"reference": str()}, **arguments}:  # A Celery task's name and ID are in the member "celery".
+            payload = arguments
+    if isinstance(payload, dict) and {"args", "kwargs"} <= payload.keys() <= _CALL_MEMBERS:
+        return [payload["args"], payload["kwargs"]]
+    return payload
 
 
 def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:

@@ -69,10 +69,18 @@ def _descriptor(channel: _HasDescriptor) -> int:
         return -1
 
 
-def _before_fork() -> None:
-    _forking.mask = None
+def _is_fork_guarded() -> bool:
+    """Whether an open `guarded_forks` applies to this thread."""
     covers_main_thread = any(_guards)
-    if covers_main_thread or (_guards and threading.current_thread() is not threading.main_thread()):
+    if covers_main_thread:
+        return True
+    return bool(_guards) and threading.current_thread() is not threading.main_thread()
+
+
+def _before_fork() -> None:
+    """If the fork is guarded, block the stop signals and note the open connections. Python calls this at each fork."""
+    _forking.mask = None
+    if _is_fork_guarded():
         # Python discards a signal that reaches the new process before its handlers are reset.
         _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         _forking.connections = django_connections.known_connections()
@@ -85,6 +93,7 @@ def _restore_mask() -> None:
 
 
 def _after_fork_in_child() -> None:
+    """After a guarded fork, drop the worker's signal handlers, sockets and connections in the new process."""
     _guards.clear()
     if _forking.mask is None:
         return
@@ -104,7 +113,8 @@ def _after_fork_in_child() -> None:
 def detach_private_descriptors() -> None:
     """Point the descriptors given to `detach_on_fork` to the null device.
 
-    Closing them would free numbers that their objects still use.
+    They are not closed, because their Python objects still exist. If a new file got the same number, such an object
+    could later write to that file or close it.
     """
     null = os.open(os.devnull, os.O_RDWR)
     for channel in list(_private_channels):

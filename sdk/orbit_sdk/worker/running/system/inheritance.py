@@ -53,12 +53,15 @@ def disown_resources() -> None:
 
 
 class ExitHandlers:
-    """Separates the `atexit` functions that exist now, which a child inherits, from those that it registers itself.
+    """Decides which `atexit` functions run when a forked child exits.
 
-    Python cannot list `atexit` functions, but it calls the newest first. This class registers `_after_own_handlers`
-    between the two groups, which skips the inherited functions by ending the process.
+    The functions that the child registers itself always run. The ones that it inherits from the worker could remove
+    something that the worker still needs, such as a temporary directory. With `keeps_inherited`, they run only if the
+    worker stops too. Without it, they are removed at once.
 
-    Without `keeps_inherited`, the inherited functions are removed at once, and never run in a child.
+    Python cannot list or skip `atexit` functions, but it calls the newest first. The template creates this object,
+    which registers `_after_own_handlers`. That method therefore runs after the child's own functions and before the
+    inherited ones, and can skip the inherited ones by calling `end_process`.
     """
 
     def __init__(self, end_process: Callable[[], NoReturn], *, keeps_inherited: bool) -> None:
@@ -70,10 +73,7 @@ class ExitHandlers:
         atexit.register(self._after_own_handlers)
 
     def run(self, *, worker_stops: bool) -> None:
-        """Do what the interpreter does at its exit.
-
-        The inherited functions run only if the worker stops too, because they could remove what a running worker needs.
-        """
+        """Do what the interpreter does at its exit. A child must call this, because it ends with `os._exit`."""
         self._runs_inherited = self._keeps_inherited and worker_stops
         python.run_finalizers()
         # These are sent before the threads are joined, because a thread may never end.

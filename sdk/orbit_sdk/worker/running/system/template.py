@@ -1,7 +1,14 @@
-"""The template: a process that is forked before the worker has threads or connections, and only forks children.
+"""Forks a worker's child processes from a *template*: a copy of the worker from before it had threads or connections.
 
-Each child is therefore a copy of the program as it was at its start, and shares most of its memory. A request carries
-two sockets: the child's pipe, and a channel on which the template sends the child's ID and later its exit code.
+Forking the running worker itself would copy its locks and sockets in an unknown state. A child of the template is a
+copy of the program as it was at its start, and shares most of its memory.
+
+`Template` is the worker's side, and `_Forker` runs in the template. To start a child:
+
+1. The worker sends the template two sockets: the child's *pipe*, which will carry its jobs, and a *channel*.
+2. The template forks, and sends the child's process ID on the channel.
+3. The worker sends the function to run on the channel. The child reads it, and closes its copy of the channel.
+4. When the child exits, the template sends the exit code on the channel.
 """
 
 import gc
@@ -36,18 +43,18 @@ class Template:
         require(FORK_NAMES)  # This raises ConfigError if Python lacks a private name that forking needs.
         # The worker and its children share log files, and must not each rotate them.
         log_rotation.follow_rotations()
-        self._requests, requests = socket.socketpair()
-        for end in (self._requests, requests):
+        self._requests, template_end = socket.socketpair()
+        for end in (self._requests, template_end):
             end.setblocking(True)  # The program may have set a default timeout.
         detach_on_fork(self._requests)
         _flush_output()
         gc.collect()
         gc.freeze()  # A collection writes to every object that it visits, which would copy the shared pages.
         worker_pid = os.getpid()
-        with stop_signals_blocked(), requests:
+        with stop_signals_blocked(), template_end:
             self.pid = os.fork()
             if self.pid == 0:
-                _run_and_exit(lambda: _Forker(requests, worker_pid, keeps_exit_handlers).run())
+                _run_and_exit(lambda: _Forker(template_end, worker_pid, keeps_exit_handlers).run())
 
     def start(self, target: Target, pipe: Connection) -> "ForkedProcess":
         """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
@@ -118,7 +125,8 @@ class _Forker:
         self._signaled, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup)
-        # Signals for the whole service must not end the template. SIGINT remains blocked.
+        # Signals for the whole service must not end the template. SIGINT remains blocked. `_handlers` keeps the
+        # program's handlers, which each child restores.
         numbers = (signal.SIGCHLD, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
         self._handlers = {number: signal.signal(number, lambda number, frame: None) for number in numbers}
         self._worker_pid = worker_pid
@@ -145,6 +153,9 @@ class _Forker:
                 if len(ends) == 2:  # Fewer arrive at the limit of open files.
                     self._fork(*ends)
                 del ends  # If only one descriptor arrived, this closes it, so that the worker does not wait for it.
+        self._kill_children()
+
+    def _kill_children(self) -> None:
         for pid in self._channels:
             os.kill(pid, signal.SIGKILL)
             with suppress(ProcessLookupError, PermissionError):  # The child has not created its process group yet.
@@ -152,6 +163,7 @@ class _Forker:
             os.waitpid(pid, 0)
 
     def _fork(self, pipe: Connection, channel: Connection) -> None:
+        """Fork a child, and send the worker its process ID, or else the error."""
         with pipe, stop_signals_blocked():
             try:
                 pid = os.fork()

@@ -389,10 +389,10 @@ def intercepting_storage(backend: Backend, store: Interceptor, **others: Interce
 def _wrap_method(backend: Backend, name: str) -> None:
     """Replace a method of the backend with one that calls the current context's interceptor, if there is one."""
     # This is the method that is already set on the instance, if there is one.
-    own = vars(backend).get(name)
+    instance_method = vars(backend).get(name)
 
     def call(*args: object, **kwargs: object) -> object:
-        method = own or partial(getattr(type(backend), name), backend)  # A test may patch the class later.
+        method = instance_method or partial(getattr(type(backend), name), backend)  # A test may patch the class later.
         interceptor = _interceptors.get({}).get((id(backend), name))
         return method(*args, **kwargs) if interceptor is None else interceptor(method, *args, **kwargs)
 

@@ -55,13 +55,13 @@ def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
         for start in range(0, len(ordered), CANCELS_MAX):
             by_digest = {reference_of(celery_id): celery_id for celery_id in ordered[start : start + CANCELS_MAX]}
             _record(by_digest, signal)
-            found = Delivery.objects.filter(id_digest__in=by_digest).only("id_digest", "state", "task_id")
-            unfinished = [delivery for delivery in found if delivery.state in UNFINISHED]
+            with_these_ids = Delivery.objects.filter(id_digest__in=by_digest).only("id_digest", "state", "task_id")
+            unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
             _cancel(unfinished, "revoked")
             other_digests = by_digest.keys() - {delivery.id_digest for delivery in unfinished}
             if other_digests:
-                others = [by_digest[digest] for digest in other_digests]
-                transaction.on_commit(partial(_mark_unsent, app, others), using=alias)
+                ids_without_task = [by_digest[digest] for digest in other_digests]
+                transaction.on_commit(partial(_mark_unsent, app, ids_without_task), using=alias)
 
 
 def _record(digests: Collection[str], signal: int) -> None:
@@ -139,9 +139,9 @@ def purge(queue: str) -> int:
         waiting = waiting.filter(starts_at__lte=due_by)
 
     def purge_locked(locked: list[Delivery]) -> list[Delivery]:
-        joined = _joined_started_tasks(locked)
+        joined_references = _joined_started_tasks(locked)
         due = [delivery for delivery in locked if delivery.starts_at <= due_by]
-        purged = deliveries.purge([delivery for delivery in due if delivery.reference not in joined])
+        purged = deliveries.purge([delivery for delivery in due if delivery.reference not in joined_references])
         _cancel(purged, "purged")
         return purged
 
@@ -169,15 +169,17 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
     targets = [delivery.task_id or delivery.reference for delivery in unfinished]
     for start in range(0, len(targets), CANCELS_MAX):  # Any number of calls can share an ID.
         part = targets[start : start + CANCELS_MAX]
-        found = cancels.find_entries(part)
+        entry_by_target = cancels.find_entries(part)
         # The follower usually learns of a cancel from Orbit's events. An unsent entry may never become a task, and
         # then has no event, so its delivery is marked for a check. A `check_at` of 0 means at once. If there are many
         # such entries, the check is delayed so that the relay can deal with them first.
-        unsent = [reference for reference, entry in found.items() if entry.state != OutboxState.SENT]
+        unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
         # This also keeps the unsent entries from being sent.
-        cancels.store({target: found.get(target) for target in part}, reason, destination_of(orbit_backend().alias))
+        cancels.store(
+            {target: entry_by_target.get(target) for target in part}, reason, destination_of(orbit_backend().alias)
+        )
 
 
 def is_relay_behind() -> bool:

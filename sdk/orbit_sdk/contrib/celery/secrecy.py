@@ -33,11 +33,11 @@ def classified(app: Celery, message: Message) -> Message:
     A message contains the arguments of the signatures that it carries, so it is as secret as they are.
     """
     body = _body_of(message)
-    continued = _continued_request(message)
-    inherited = (continued.get("properties") or {}).get(SECRECY)
+    continued_request = _continued_request(message)
+    inherited_secrecy = (continued_request.get("properties") or {}).get(SECRECY)
     task_names = {message.task_name, *(signature["task"] for signature in signatures_in(body))}
     tasks = (find_task(app, name) for name in task_names)
-    if inherited == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
+    if inherited_secrecy == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
         return _marked(message, Secrecy.SENSITIVE, MASKED_REPRS)
     # One of the arguments is itself a signature with hidden arguments, which Celery's reprs would show in full.
     if has_hiding_signature(body[:2]):
@@ -46,8 +46,8 @@ def classified(app: Celery, message: Message) -> Message:
         return _marked(message, Secrecy.HIDDEN, {})
     # The message continues a task whose caller has hidden its arguments. `self.retry()` drops the caller's reprs, so
     # they are copied from the running request.
-    if inherited:
-        return _marked(message, Secrecy.HIDDEN, {name: continued.get(name) for name in REPRS})
+    if inherited_secrecy:
+        return _marked(message, Secrecy.HIDDEN, {name: continued_request.get(name) for name in REPRS})
     # A later step of the canvas hides its arguments. The reprs do not describe that step, so they can stay.
     if has_hiding_signature(body[2:]):
         return _marked(message, Secrecy.HIDDEN, {})

@@ -91,28 +91,28 @@ def holding(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
 
 def write(outgoing: Outgoing) -> None:
     """Insert the message's delivery and its outbox entry, in one transaction."""
-    task, reference = outgoing.task, reference_of(outgoing.key)
+    submission, reference = outgoing.task, reference_of(outgoing.key)
     # A call with a unique key may join another task. Then no attempt runs for it, so the follower checks it at once.
-    may_join = task.unique_key is not None
+    may_join = submission.unique_key is not None
     delivery = Delivery(
         reference=reference,
         id_digest=reference_of(outgoing.message.id),
-        queue=task.queue,
+        queue=submission.queue,
         origin_at=origins.current(),  # when the chain, group or chord that this message continues was sent, or now
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,
     )
-    fits = fits_orbit(task.payload)  # whether the payload is within Orbit's limits on size and JSON
+    fits = fits_orbit(submission.payload)  # whether the payload is within Orbit's limits on size and JSON
     # The delivery keeps a copy of the message if Orbit may lack it: a joined task has another call's payload, a
     # sensitive payload is erased, and one that does not fit is replaced with a summary.
-    if may_join or task.sensitive or not fits:
-        delivery.message = json.dumps(task.payload)
+    if may_join or submission.sensitive or not fits:
+        delivery.message = json.dumps(submission.payload)
     if not fits:
-        task = replace(task, payload=outgoing.message.as_summary(reference))
+        submission = replace(submission, payload=outgoing.message.as_summary(reference))
     with transaction.atomic(using=entries.database(), savepoint=False):
         statements.insert(delivery)
-        batches.add_new(outgoing.key, task, backend=orbit_backend().alias)
+        batches.add_new(outgoing.key, submission, backend=orbit_backend().alias)
     note_sent(outgoing.message.id)  # Waiting for its result before the commit will now raise an error.
 
 

@@ -74,12 +74,14 @@ class _ManyCalls:
         encode = None if self._options.depends_on_arguments else batches.request_encoder(template)
 
         def new_entry(args: Sequence[Any], kwargs: Mapping[str, Any]) -> batches.NewEntry:
-            key, is_new, call = self._prepare(args, kwargs, has_reference=True)
+            key, is_key_generated, call = self._prepare(args, kwargs, has_reference=True)
             if encode:
                 payload = encoded(self._task, call).as_payload()
-                return batches.NewEntry(key, is_new, encode(payload), priority, grouping_columns)
+                return batches.NewEntry(key, is_key_generated, encode(payload), priority, grouping_columns)
             submission = self._submission(call)
-            return batches.NewEntry(key, is_new, outbox.encode_request(submission), priority, keys_of(submission))
+            return batches.NewEntry(
+                key, is_key_generated, outbox.encode_request(submission), priority, keys_of(submission)
+            )
 
         # `add_many` calls this if a key is in use. `entries` is assigned below.
         def other_forms(index: int) -> list[SubmitTask]:

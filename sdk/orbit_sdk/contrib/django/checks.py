@@ -249,11 +249,13 @@ def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessa
         on_settled = options_of(task, project.backend).on_settled
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
         if follower is not None and hasattr(follower, "enqueue"):
-            passes = signature_of(task.func, takes_context=task.takes_context)
-            takes = signature_of(follower.func, takes_context=follower.takes_context)
-            if not can_follow(passes, takes):
+            task_signature = signature_of(task.func, takes_context=task.takes_context)
+            follower_signature = signature_of(follower.func, takes_context=follower.takes_context)
+            if not can_follow(task_signature, follower_signature):
                 warnings.append(
-                    SIGNATURE_WARNING.format(task=path, passes=passes, follower=follower.module_path, takes=takes)
+                    SIGNATURE_WARNING.format(
+                        task=path, passes=task_signature, follower=follower.module_path, takes=follower_signature
+                    )
                 )
     for app in project.apps:
         with suppress(ConfigError):  # W010 reports an `on_settled` that names no task.

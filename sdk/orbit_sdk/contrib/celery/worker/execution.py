@@ -78,9 +78,9 @@ def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
     reference = reference_in(payload)
     if reference is None:
         raise Fail("INVALID_PAYLOAD", "the payload is not a Celery message. Send the task with delay() or send_task()")
-    first = deliveries.start_first(ctx, reference)  # This starts a delivery that has never run, without a lock.
-    if first is not None:
-        return first
+    first_run = deliveries.start_first(ctx, reference)  # This starts a delivery that has never run, without a lock.
+    if first_run is not None:
+        return first_run
     with deliveries.locked(ctx, reference) as delivery:
         # A replay is a new task in Orbit with the same message. So this task is one if the delivery names another task,
         # or if the delivery ended before it was linked to any task.

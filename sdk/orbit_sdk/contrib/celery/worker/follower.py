@@ -135,20 +135,20 @@ class Follower:
 
         Delete the deliveries that agree with a success, and make an urgent check due for the others.
         """
-        latest = {event.task_id: event for event in events}
-        canceled = {task_id for task_id, event in latest.items() if event.type is EventType.CANCELED}
+        latest_events = {event.task_id: event for event in events}
+        canceled = {task_id for task_id, event in latest_events.items() if event.type is EventType.CANCELED}
         if len(canceled) >= revocations.BATCH_MIN:
             for task_id in self._add_batch(canceled):
-                del latest[task_id]
-        known = list(Delivery.objects.filter(task_id__in=latest).values_list("reference", "task_id", "state"))
+                del latest_events[task_id]
+        known = list(Delivery.objects.filter(task_id__in=latest_events).values_list("reference", "task_id", "state"))
         agreed = {
             reference
             for reference, task_id, state in known
-            if latest[task_id].state is TaskState.SUCCEEDED and state in (State.SUCCESS, State.IGNORED)
+            if latest_events[task_id].state is TaskState.SUCCEEDED and state in (State.SUCCESS, State.IGNORED)
         }
         doubtful = {reference for reference, _, _ in known} - agreed
-        for task_id in latest.keys() - {task_id for _, task_id, _ in known}:
-            reference = self._reference_if_never_begun(latest[task_id])
+        for task_id in latest_events.keys() - {task_id for _, task_id, _ in known}:
+            reference = self._reference_if_never_begun(latest_events[task_id])
             if reference is not None:
                 doubtful.add(reference)
         if agreed:
@@ -162,28 +162,30 @@ class Follower:
         Return the IDs of the tasks that need no check of their own.
         """
         rows = _outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True)
-        sent = {reference_of(row.key): row for row in rows}
+        entry_by_reference = {reference_of(row.key): row for row in rows}
         claimed_until = time.time() + BATCH_SECONDS
-        covered = {row.task_id for row in sent.values()}  # It includes Django tasks, which have no delivery.
+        handled_task_ids = {
+            row.task_id for row in entry_by_reference.values()
+        }  # It includes Django tasks, which have no delivery.
 
         # It also removes from `covered` the tasks that the batch cannot settle.
         def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
             waiting = []
             for delivery in locked:
                 # "" means that no attempt has begun.
-                is_same_task = delivery.task_id in ("", sent[delivery.reference].task_id)
+                is_same_task = delivery.task_id in ("", entry_by_reference[delivery.reference].task_id)
                 if is_same_task and delivery.state == State.WAITING and not delivery.has_ended:
                     waiting.append(delivery)
                 elif not (is_same_task and _is_settled(delivery)):
-                    covered.discard(sent[delivery.reference].task_id)
+                    handled_task_ids.discard(entry_by_reference[delivery.reference].task_id)
             deliveries.leave_queue(waiting)
             return bulk.update(waiting, is_urgent=True, check_at=claimed_until)
 
-        claimed = bulk.change(sent, claim_waiting)
+        claimed = bulk.change(entry_by_reference, claim_waiting)
         if claimed:
-            entry_ids = {delivery.reference: sent[delivery.reference].pk for delivery in claimed}
+            entry_ids = {delivery.reference: entry_by_reference[delivery.reference].pk for delivery in claimed}
             self._batches.append((entry_ids, claimed_until))
-        return covered
+        return handled_task_ids
 
     def _settle_batch(self) -> bool:
         """Store the results of the oldest batch. Return False if there is none."""
@@ -212,15 +214,17 @@ class Follower:
     def _settle_due(self, stopping: threading.Event) -> bool:
         """Settle some deliveries whose checks are due, and prune revocations. Return whether more may be urgent."""
         due = Delivery.objects.filter(check_at__lte=time.time()).order_by("check_at").values_list("pk", "check_at")
-        checks = list(due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND])  # SQLite needs a comparison for its index.
-        is_behind = len(checks) == URGENT_PER_ROUND
+        due_checks = list(
+            due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND]
+        )  # SQLite needs a comparison for its index.
+        is_behind = len(due_checks) == URGENT_PER_ROUND
         if time.monotonic() >= self._routine_at:
             self._routine_at = time.monotonic() + ROUTINE_SECONDS
-            checks += due.filter(is_urgent__in=[False])[:ROUTINE_PER_ROUND]
+            due_checks += due.filter(is_urgent__in=[False])[:ROUTINE_PER_ROUND]
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_SECONDS
             revocations.prune()
-        for reference, check_at in checks:
+        for reference, check_at in due_checks:
             if not stopping.is_set():
                 self._settle_delivery(reference, check_at)
         return is_behind

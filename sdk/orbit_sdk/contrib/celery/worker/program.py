@@ -190,33 +190,33 @@ class _Service(orbit.Command):
     def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
         with self._controller.running():
             options["queue"] = self._controller.served_queues()  # A receiver of `celeryd_after_setup` can change them.
-            through = self._main_thread.call if self._controller.pool_name == "solo" else None
-            yield [CeleryTasks(self._controller, options["queue"], through)]
+            call_in_main_thread = self._main_thread.call if self._controller.pool_name == "solo" else None
+            yield [CeleryTasks(self._controller, options["queue"], call_in_main_thread)]
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
         """Run Orbit's worker until it stops. Meanwhile, this thread makes the calls that need the main thread."""
         worker.name = this_worker().name[-NAME_LENGTH_MAX:]
         worker.before_connecting(partial(self._main_thread.call, self._announce_ready))
-        stops = Stops(self._controller, worker)
-        status = 1  # `abandon_leftovers` uses this exit status if it has to force the exit.
+        stop_handlers = Stops(self._controller, worker)
+        forced_exit_status = 1  # `abandon_leftovers` uses this exit status if it has to force the exit.
         with collecting_zombies():
             orphan_guard = guard_against_orphans()  # Until it is closed, the children end with this process.
             worker.start()
-            stops.install()
+            stop_handlers.install()
             self._main_thread.serve(partial(self._keeps_running, worker))
         try:
             unfinished_attempts = worker.join()
             if not unfinished_attempts:
                 orphan_guard.close()
-                if stops.is_requested and not self._has_node_failed:
-                    status = self._controller.shutdown.exitcode
+                if stop_handlers.is_requested and not self._has_node_failed:
+                    forced_exit_status = self._controller.shutdown.exitcode
         except WorkerStuck as error:  # WorkerStuck restarts the program, which must not happen after a stop signal.
-            if stops.is_requested:
+            if stop_handlers.is_requested:
                 raise OrbitError(str(error)) from None
             raise
         finally:
             # The exit does not wait for threads and processes that tasks have left. `elapsed()` is now.
-            abandon_leftovers(at=elapsed(), status=status)
+            abandon_leftovers(at=elapsed(), status=forced_exit_status)
 
     def exit_status(self) -> int:
         return self._controller.shutdown.exitcode
@@ -284,13 +284,15 @@ def _run_checks(log_file: LogFile) -> None:
     if os.environ.get("CELERY_SKIP_CHECKS"):
         return
     messages = run_checks(databases=[])  # Django 6.1 would connect to all of them.
-    own = [message for message in messages if str(message.id).startswith("orbit_") and not message.is_silenced()]
+    orbit_messages = [
+        message for message in messages if str(message.id).startswith("orbit_") and not message.is_silenced()
+    ]
     log_file.connect()
-    for message in own:
+    for message in orbit_messages:
         if log_file.path:
             _log.log(message.level, "%s", message)
         click.echo(str(message), err=True)
-    if any(message.is_serious() for message in own):
+    if any(message.is_serious() for message in orbit_messages):
         raise ConfigError("the system checks above must pass")
 
 

@@ -65,14 +65,20 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
 
     A task's turn is too late if its limit was raised or removed, or if tasks ahead of it were canceled.
     """
-    tasks = {reference_of(name): task for name, task in app.tasks.copy().items()}
+    tasks_by_digest = {reference_of(name): task for name, task in app.tasks.copy().items()}
 
     def check() -> float:
         since = time.time() - WAIT_SECONDS_MAX
-        in_use = [limit for limit in RateLimit.objects.filter(next_start__gt=since) if limit.pk in tasks]
-        if not in_use and not any(task.rate_limit for task in tasks.values()):
+        recent_limits = [
+            limit for limit in RateLimit.objects.filter(next_start__gt=since) if limit.pk in tasks_by_digest
+        ]
+        if not recent_limits and not any(task.rate_limit for task in tasks_by_digest.values()):
             stopping.set()  # There is no limit to watch. The event belongs to this job, so the worker goes on.
-        advanced = [_advance(tasks[limit.pk], limit, worker, client) for limit in in_use if limit.next_turn > since]
+        advanced = [
+            _advance(tasks_by_digest[limit.pk], limit, worker, client)
+            for limit in recent_limits
+            if limit.next_turn > since
+        ]
         return CATCH_UP_SECONDS if sum(advanced) >= ADVANCED_MANY else CHECK_SECONDS
 
     poll(stopping, check, "shorten the waits for rate limits", shares_connection=True)

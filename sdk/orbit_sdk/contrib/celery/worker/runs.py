@@ -86,13 +86,13 @@ class Run(Trace):
         """Call the function under its time limits. Turn an error that Orbit's policy will retry into PolicyRetry."""
         task = self._request.task
         # After a hard timeout, Celery delivers an `acks_late` task again, unless the task acknowledges its timeouts.
-        drops_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
-        retries_timeout = self._retries_failures or bool(task.acks_late and not drops_timeout)
-        limited = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
+        acknowledges_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
+        retries_timeout = self._retries_failures or bool(task.acks_late and not acknowledges_timeout)
+        call_with_limits = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
         try:
             if self._options.atomic:
-                return self._call_atomic(self._options.atomic, limited)
-            return limited()
+                return self._call_atomic(self._options.atomic, call_with_limits)
+            return call_with_limits()
         except (TaskPredicate, Fail):  # Celery's Retry, Ignore and Reject, and Orbit's Fail, already say what follows.
             raise
         except Exception as error:
@@ -165,9 +165,9 @@ class Run(Trace):
                 if commit.write():
                     return True
                 # The row has changed. An earlier try may have done that, by committing although it raised an error.
-                is_repeated = bool(pause)  # Only the first try has no pause.
+                is_later_try = bool(pause)  # Only the first try has no pause.
                 with own_statements():
-                    return is_repeated and deliveries.has_ended_as(self._delivery, commit.ending)
+                    return is_later_try and deliveries.has_ended_as(self._delivery, commit.ending)
             except CANNOT_BE_STORED:
                 raise  # The tracer fails the task with this error.
             except Exception as error:  # Each result backend has its own errors.

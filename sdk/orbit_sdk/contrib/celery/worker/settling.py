@@ -156,8 +156,8 @@ class Settlement:
         """
         delivery, ending = self._delivery, deliveries.ending_of(self._delivery)
         if ending.state is State.RUNNING:
-            was_active = stage_of(delivery) is Stage.RUNNING
-            if deliveries.abandon(delivery) and was_active:
+            is_newly_lost = stage_of(delivery) is Stage.RUNNING
+            if deliveries.abandon(delivery) and is_newly_lost:
                 _log.error("Task %s (%s in Orbit) was lost, and its outcome is unknown.", task.handler, task.task_id)
             return
         if not delivery.attempt:  # No attempt has started the delivery, so it records nothing about the lost one.
@@ -276,11 +276,11 @@ def _exception_of(task: Task) -> Exception:
     """Return the exception to store in Celery's result for a task that has failed in Orbit."""
     error = task.error
     if error is None:
-        found = TaskError("the task failed")
+        exception = TaskError("the task failed")
     elif error.code == time_limits.HARD_LIMIT and isinstance(error.details, dict) and "seconds" in error.details:
-        found = TimeLimitExceeded(json.loads(as_text(error.details["seconds"])))
+        exception = TimeLimitExceeded(json.loads(as_text(error.details["seconds"])))
     elif error.code in ("WORKER_LOST", SystemExit.__name__):
-        found = WorkerLostError((error.cause or error).message)
+        exception = WorkerLostError((error.cause or error).message)
     else:
-        found = TaskError(f"{error.code}: {error.message}")
-    return cast(Exception, found)
+        exception = TaskError(f"{error.code}: {error.message}")
+    return cast(Exception, exception)

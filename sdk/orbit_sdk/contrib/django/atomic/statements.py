@@ -39,9 +39,9 @@ def lock_record(connection: BaseDatabaseWrapper, new: CompletionRecord) -> Compl
         if connection.vendor == "postgresql":
             set_limit = "set_config('lock_timeout', %s, true)"  # `true` limits the setting to this transaction.
             cursor.execute(f"SELECT current_setting('lock_timeout'), {set_limit}", [f"{LOCK_WAIT_SECONDS}s"])
-            own_limit = cursor.fetchone()[0]
+            previous_limit = cursor.fetchone()[0]
             # RETURNING restores the limit once the row is locked. After an error, the rollback does.
-            cursor.execute(f"{upsert} RETURNING {_STORED}, {set_limit}", [*values, own_limit])
+            cursor.execute(f"{upsert} RETURNING {_STORED}, {set_limit}", [*values, previous_limit])
         elif connection.vendor == "mysql":
             _execute_with_innodb_limit(cursor, upsert, values)
             cursor.execute(f"{select} FOR UPDATE", [new.key])

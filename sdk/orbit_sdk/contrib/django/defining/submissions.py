@@ -105,11 +105,14 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     call = read_payload(decode(encode_text(task.payload)))
     if call is None or "priority" not in task.payload:  # An App task's payload has no priority.
         return []
-    direct = {name: value for name, value in task.payload.items() if name != "id"}
-    through_outbox = {"id": hashlib.sha256(key.encode()).hexdigest()[:32], **direct}  # The id is the key's reference.
+    direct_payload = {name: value for name, value in task.payload.items() if name != "id"}
+    outbox_payload = {
+        "id": hashlib.sha256(key.encode()).hexdigest()[:32],
+        **direct_payload,
+    }  # The id is the key's reference.
     levels = possible_levels(call.priority)
     forms = []
-    for payload in (direct, through_outbox):
+    for payload in (direct_payload, outbox_payload):
         for level in levels:
             form = replace(task, payload=payload, priority=level)
             if form != task:
@@ -136,9 +139,9 @@ def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
     return Definition(options.aliases or (), overridden)
 
 
-def _definition_of_entry(task: SubmitTask) -> Definition:
+def _definition_of_entry(submission: SubmitTask) -> Definition:
     """Return only the task's former names, because an outbox entry does not say which options its call has set."""
-    declared = declared_task(task.handler)
+    declared = declared_task(submission.handler)
     if declared is None or declared.backend not in getattr(settings, "TASKS", {}):
         return Definition()
     return Definition(options_of(declared).aliases or ())

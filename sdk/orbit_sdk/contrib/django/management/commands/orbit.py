@@ -110,16 +110,16 @@ class Command(ServiceCommand):
         with process_exit.as_command(self.exit_status) if is_program else nullcontext(), command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
             supervised = SupervisedProcess.attach(processes)  # None unless a supervisor has started this process
-            needs_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
-            is_development = self.starts_node and settings.DEBUG and needs_node
+            needs_development_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
+            starts_development_node = self.starts_node and settings.DEBUG and needs_development_node
             if supervised is not None:
                 self._run_supervised(supervised, options)
-            elif is_development and self.reloads and not options["burst"]:
+            elif starts_development_node and self.reloads and not options["burst"]:
                 self._run_reloading_with_development_node(options["backend"])
             elif self.reloads and self._should_reload(options):
                 self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
             else:
-                self._run_service(processes, options, is_development=is_development, is_program=is_program)
+                self._run_service(processes, options, is_development=starts_development_node, is_program=is_program)
 
     def _run_service(
         self, processes: ProcessOptions, options: dict[str, Any], *, is_development: bool, is_program: bool

@@ -1,12 +1,11 @@
 """Everything that relies on names or behavior that Celery, kombu and billiard do not document.
 
-The tables at the top list those names, and they are checked at startup, so that an upgrade fails loudly. The *tracer*
-is the function that Celery builds for each task. It calls the task and its hooks, sends its signals, and stores its
-result.
+An upgrade of those libraries can remove such a name. The tables at the top therefore list the names, and are checked at
+startup. Each entry `Names(target, attributes)` says what a module or class must have. An optional third argument turns
+the class into an instance to look at instead. `require` raises ConfigError for a missing name, and `expect` warns.
 
-`Names(target, attributes)` lists what a module or class must have. Its optional third argument gets the class and
-returns an instance to look at instead. `require` raises ConfigError for a missing name, and `expect` only logs a
-warning. A *fixup* is Celery's own integration with Django, and an *errback* is a signature that runs after a failure.
+The rest of the file wraps the private names in small functions for the other modules of the adapter. Its sections are
+independent of each other, except that running a task uses the wrappers at the end.
 """
 
 import os
@@ -136,6 +135,7 @@ def let_pools_grow(transport: str) -> None:
     """
 
     def create(original: Callable[..., Resource], connection: Connection, limit: int) -> Resource:
+        """Create a pool as kombu does, and remove its limit if it is for the transport."""
         pool = original(connection, limit)
         if connection.transport_cls == transport:
             # A non-blocking `acquire` calls `_add_when_empty` if nothing is free. Unlike kombu's, ours has no limit.
@@ -238,6 +238,7 @@ def forbid_waiting_for_results() -> None:
 
 
 def _django_fixups(app: Celery) -> list[Any]:
+    """Return the app's *fixups*: the objects through which Celery sets Django up and closes its connections."""
     return [fixup.worker_fixup for fixup in app._fixups if isinstance(fixup, DjangoFixup)]
 
 
@@ -297,6 +298,8 @@ def values_of(task: Task, attribute: str) -> list[object]:
 
 
 # -- Running a task
+# The *tracer* is the function that Celery builds for each task. It calls the task and its hooks, sends its signals, and
+# stores its result.
 
 
 def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str | None, Any]:
@@ -335,7 +338,9 @@ def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
     hidden = ("__call__",) if is_start else ("__call__", "before_start")
 
     def run(*args: object, **kwargs: object) -> object:
-        return _around.get()(partial(task if has_own_call else task.run, *args, **kwargs))
+        around = _around.get()
+        function = task if has_own_call else task.run
+        return around(partial(function, *args, **kwargs))
 
     with replaced(task, run=run), _set(_hidden_methods, hidden):
         return trace.build_tracer(task.name, task, task.app.loader, hostname, app=task.app)
@@ -366,7 +371,11 @@ def received_format() -> str:
 
 
 def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractContextManager[None]:
-    """Pass this context's calls of the backend's methods through the interceptors with their names."""
+    """Return a context in which the backend's methods are replaced by the interceptors with their names.
+
+    For example, inside `intercepting(backend, forget=spy)`, `backend.forget(id)` calls `spy(original_forget, id)`.
+    Other threads are not affected.
+    """
     wrapped = vars(backend).setdefault("_orbit_wrapped", set())
     if interceptors.keys() - wrapped:
         with _installing:
@@ -388,8 +397,7 @@ def intercepting_storage(backend: Backend, store: Interceptor, **others: Interce
 
 def _wrap_method(backend: Backend, name: str) -> None:
     """Replace a method of the backend with one that calls the current context's interceptor, if there is one."""
-    # This is the method that is already set on the instance, if there is one.
-    instance_method = vars(backend).get(name)
+    instance_method = vars(backend).get(name)  # None unless other code has already replaced the class's method
 
     def call(*args: object, **kwargs: object) -> object:
         method = instance_method or partial(getattr(type(backend), name), backend)  # A test may patch the class later.
@@ -403,8 +411,8 @@ def _wrap_method(backend: Backend, name: str) -> None:
 def holding_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Callable[[], object]]]:
     """Defer the errbacks that Celery would call directly in the block, and yield the list that collects them.
 
-    The backend's `_call_task_errbacks` calls some errbacks directly, and sends the others as tasks. `send` is the
-    interceptor of that method.
+    An errback is a signature that runs after a failure. The backend's `_call_task_errbacks` calls some errbacks
+    directly, and sends the others as tasks. `send` is the interceptor of that method.
     """
     _wrap_celery()
     deferred: list[Callable[[], object]] = []

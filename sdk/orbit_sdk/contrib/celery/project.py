@@ -69,7 +69,10 @@ def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
     """Describe the problem if several apps have a broker, and the project has not said which one counts."""
     # The fallback is the empty app that Celery creates by itself if the project has none yet.
     others = [app for app in candidates if app is not chosen and not internals.is_fallback(app)]
-    if not others or not orbit_backends() or this_process.app is not None or _app_name() is not None:
+    if not others or not orbit_backends():
+        return None
+    has_named_app = this_process.app is not None or _app_name() is not None  # with `celery -A` or CELERY_APP
+    if has_named_app:
         return None
     names = sorted(
         repr(app.main) if uses_orbit(app) else f"{app.main!r} (which sends to another broker)"

@@ -19,8 +19,8 @@ _UNDEFINED = ("42P01", "42703", 1146, 1054)  # the codes for a missing table or 
 _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")
 
 
-# A worker checks its connection once in each task, before the first query. The decorator keeps Orbit's statements from
-# counting as that query, so that the task's own first query is still preceded by a check.
+# In each task, a worker tests the database connection once, before the first query. Without the decorator, a `delay()`
+# at the start of a task would use up that test, and the task's own first query would go untested.
 @sparing_first_check()
 def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
     """Call `function`. If the connection turns out to be lost outside a transaction, try once more on a new one.
@@ -35,7 +35,10 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
     except DatabaseError as error:
         if needs_migration(error):  # The error keeps its class, which code that runs before `migrate` may catch.
             error.add_note("The broker orbit:// keeps its messages in your database. Run `manage.py migrate`.")
-        if not may_reconnect or (connection.connection is initial_connection and connection.is_usable()):
+        if not may_reconnect:
+            raise
+        is_still_connected = connection.connection is initial_connection and connection.is_usable()
+        if is_still_connected:  # The error has another cause.
             raise
         with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
             connection.close()

@@ -1,11 +1,12 @@
 """Revokes and purges Celery tasks. Both cancel Orbit's task through the outbox, in the caller's transaction.
 
-A revoke also stores a `Revocation`, which an attempt looks for before it starts, so that it reaches messages that are
-sent later too. The follower (`worker/follower.py`) stores Celery's results for the canceled tasks.
+A cancel alone is not enough for a revoke. The ID may belong to a later step of a chain, which has not been sent yet. So
+a revoke also stores a `Revocation`, and every attempt looks for one before it starts (`revoked_at`).
 
-The *follower* is the worker's job that compares deliveries with Orbit's tasks. The *relay* sends the outbox to Orbit. A
-*stamp* is a Celery header by which tasks can be revoked together. A *digest* is the hash (`reference_of`) of a Celery
-ID or a stamp. `entries.begin_writing` takes SQLite's write lock, and does nothing on other databases.
+Tasks can be revoked by their Celery ID, or together by a *stamp*, which is a header that they share. A `Revocation` is
+stored under the *digest* of the ID or stamp, which is the hash that `reference_of` computes.
+
+Celery's results for the canceled tasks are stored later, by a job of the worker: the *follower* (`worker/follower.py`).
 """
 
 import logging
@@ -33,8 +34,8 @@ from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.shared.outbox.commands import CANCELS_MAX
 
 _log = logging.getLogger("orbit_sdk.celery")
-# A revocation applies to each call or canvas (a chain, group or chord) that is sent up to this long after it, however
-# late its steps run. `Delivery.origin_at` is the time when the call or the whole canvas was sent.
+# A revocation still applies to a call that is sent up to this long after the revoke. For the steps of a chain, group or
+# chord, what counts is when the whole was sent (`Delivery.origin_at`), however late the steps themselves are sent.
 KEEP_SECONDS = 3 * 3600
 # The follower can read the messages of canceled tasks from the outbox in one batch. That is slow, because the outbox
 # has no index of task IDs. So for fewer cancels than this, the follower asks Orbit about each task instead.
@@ -51,17 +52,23 @@ def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
     # Concurrent revokes lock their rows in the same order, that of the digests, so that they cannot deadlock.
     ordered = sorted(set(celery_ids), key=reference_of)
     with read_committed():
-        entries.begin_writing(alias)
+        entries.begin_writing(alias)  # SQLite has no row locks, so this takes its write lock.
         for start in range(0, len(ordered), CANCELS_MAX):
-            by_digest = {reference_of(celery_id): celery_id for celery_id in ordered[start : start + CANCELS_MAX]}
-            _record(by_digest, signal)
-            with_these_ids = Delivery.objects.filter(id_digest__in=by_digest).only("id_digest", "state", "task_id")
-            unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
-            _cancel(unfinished, "revoked")
-            other_digests = by_digest.keys() - {delivery.id_digest for delivery in unfinished}
-            if other_digests:
-                ids_without_task = [by_digest[digest] for digest in other_digests]
-                transaction.on_commit(partial(_mark_unsent, app, ids_without_task), using=alias)
+            _revoke_part(app, ordered[start : start + CANCELS_MAX], signal, alias)
+
+
+def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) -> None:
+    """Revoke up to CANCELS_MAX IDs, in the open transaction of the database `alias`."""
+    by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
+    _record(by_digest, signal)
+    with_these_ids = Delivery.objects.filter(id_digest__in=by_digest).only("id_digest", "state", "task_id")
+    unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
+    _cancel(unfinished, "revoked")
+    # Each remaining ID has either ended already, or has not been sent yet.
+    other_digests = by_digest.keys() - {delivery.id_digest for delivery in unfinished}
+    if other_digests:
+        other_ids = [by_digest[digest] for digest in other_digests]
+        transaction.on_commit(partial(_mark_unsent, app, other_ids), using=alias)
 
 
 def _record(digests: Collection[str], signal: int) -> None:
@@ -139,6 +146,7 @@ def purge(queue: str) -> int:
         waiting = waiting.filter(starts_at__lte=due_by)
 
     def purge_locked(locked: list[Delivery]) -> list[Delivery]:
+        """Purge and return those that still qualify. `bulk.change` calls this with rows that it has locked."""
         joined_references = _joined_started_tasks(locked)
         due = [delivery for delivery in locked if delivery.starts_at <= due_by]
         purged = deliveries.purge([delivery for delivery in due if delivery.reference not in joined_references])
@@ -153,10 +161,12 @@ def purge(queue: str) -> int:
 def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
     """Return the references of the calls that have joined a unique task that has already started.
 
-    Their deliveries stay WAITING while that task runs, but canceling them would cancel it.
+    A call with a unique key creates no task if an equal one is unfinished, and shares that task instead. The call's
+    delivery stays WAITING while the shared task runs. A purge must skip it, or it would cancel the running task.
     """
     # Only a call with a unique key can join a task, and such a call always keeps its message in its delivery.
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
+    # If a delivery does not know its task's ID yet, its outbox entry may.
     sent = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in sent.items()}
     sharing = Delivery.objects.filter(task_id__in=set(task_ids.values()) - {""})
@@ -177,9 +187,8 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
         # This also keeps the unsent entries from being sent.
-        cancels.store(
-            {target: entry_by_target.get(target) for target in part}, reason, destination_of(orbit_backend().alias)
-        )
+        entry_or_none = {target: entry_by_target.get(target) for target in part}
+        cancels.store(entry_or_none, reason, destination_of(orbit_backend().alias))
 
 
 def is_relay_behind() -> bool:
@@ -189,7 +198,10 @@ def is_relay_behind() -> bool:
 
 
 def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
-    """Return when the delivery was last purged, or revoked by its ID or a stamp. Return None if it never was."""
+    """Return when the delivery was last purged, or revoked by its ID or a stamp. Return None if it never was.
+
+    An attempt asks this before it runs the task. `stamps` are those of the delivery's message.
+    """
     times = [stages.purged_at(delivery)]
     digests = _digests_of(stamps)
     # `may_be_revoked` is False if the statement that read the delivery found no revocation of its ID.
@@ -212,7 +224,8 @@ def find(celery_id: object) -> Revocation | None:
 def prune() -> None:
     """Delete the revocations that are too old to apply to any delivery.
 
-    A delivery that has ended counts too, because its replay continues its chain.
+    The oldest delivery decides, even if it has ended. Its task can still be replayed, and would then send the rest of
+    its chain, which may contain a revoked step.
     """
     old = Revocation.objects.filter(revoked_at__lt=time.time() - KEEP_SECONDS)
     if old.exists():

@@ -1,8 +1,10 @@
 """Marks a message that is being sent as sensitive, or as one whose caller has hidden its arguments.
 
-`sending.py` calls it, and `worker/concealing.py` acts on the mark when the task runs. The *reprs* are the headers
-`argsrepr` and `kwargsrepr`, which Celery shows in place of the arguments. A caller hides arguments by setting them. A
-message's body is [args, kwargs, embed], where `embed` has the signatures that follow in its canvas.
+Celery shows a call's arguments in logs and monitors through two headers, the *reprs*: `argsrepr` and `kwargsrepr`.
+There are two ways to keep arguments secret. A caller can set the reprs to harmless texts, which makes the message
+HIDDEN. Or the task has Orbit's option `sensitive`, which makes it SENSITIVE, and its reprs are replaced here.
+
+`sending.py` passes every message through `classified`, and `worker/concealing.py` acts on the mark when the task runs.
 """
 
 from collections.abc import Iterator
@@ -30,9 +32,11 @@ _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
 def classified(app: Celery, message: Message) -> Message:
     """Return the message with its `Secrecy` property and safe reprs, or unchanged if nothing in it is secret.
 
-    A message contains the arguments of the signatures that it carries, so it is as secret as they are.
+    The first message of a chain also contains the arguments of the later steps. So if any step is sensitive, that
+    message is too. A retry or a replacement inherits the secrecy of the task that sends it.
     """
-    body = _body_of(message)
+    body = _body_of(message)  # [args, kwargs, the signatures that follow in its chain, chord or callbacks]
+    arguments, later_steps = body[:2], body[2:]
     continued_request = _continued_request(message)
     inherited_secrecy = (continued_request.get("properties") or {}).get(SECRECY)
     task_names = {message.task_name, *(signature["task"] for signature in signatures_in(body))}
@@ -40,7 +44,7 @@ def classified(app: Celery, message: Message) -> Message:
     if inherited_secrecy == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
         return _marked(message, Secrecy.SENSITIVE, MASKED_REPRS)
     # One of the arguments is itself a signature with hidden arguments, which Celery's reprs would show in full.
-    if has_hiding_signature(body[:2]):
+    if has_hiding_signature(arguments):
         return _marked(message, Secrecy.HIDDEN, MASKED_REPRS)
     if _has_own_reprs(app, message, body):
         return _marked(message, Secrecy.HIDDEN, {})
@@ -49,7 +53,7 @@ def classified(app: Celery, message: Message) -> Message:
     if inherited_secrecy:
         return _marked(message, Secrecy.HIDDEN, {name: continued_request.get(name) for name in REPRS})
     # A later step of the canvas hides its arguments. The reprs do not describe that step, so they can stay.
-    if has_hiding_signature(body[2:]):
+    if has_hiding_signature(later_steps):
         return _marked(message, Secrecy.HIDDEN, {})
     return message
 
@@ -60,7 +64,8 @@ def masking_errors_of(message: Message) -> AbstractContextManager[None]:
         return nullcontext()
     body = _body_of(message)
     carried = [[signature.get("args"), signature.get("kwargs")] for signature in signatures_in(body)]
-    return masking_errors([body[:2], carried], when=True)
+    own_arguments = body[:2]
+    return masking_errors([own_arguments, carried], when=True)
 
 
 @contextmanager

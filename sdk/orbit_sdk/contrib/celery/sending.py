@@ -1,10 +1,10 @@
 """Turns a Celery message into a submission, and writes it to the outbox together with its `Delivery`.
 
-The transport calls `send` for every message. While a task runs, `worker/tracing.py` defers some messages through
-`holding`, and writes them later, in the transaction that stores the task's outcome.
+The transport calls `send` for every message. That validates the message and builds its submission (`_prepare`), and
+then inserts both rows in one transaction (`write`).
 
-The *follower* is the worker's job that compares deliveries with Orbit's tasks. `reference_of` is a hash: that of the
-idempotency key is the delivery's reference, and that of Celery's ID is its `id_digest`.
+While a task runs, some messages must not be written at once, such as the next task of its chain. `worker/tracing.py`
+takes those over through `holding`, and calls `write` later, in the transaction that stores the task's outcome.
 """
 
 import json
@@ -42,7 +42,8 @@ from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 
 _log = logging.getLogger("orbit_sdk.celery")
-FIRST_CHECK_SECONDS = 60.0  # until the follower first compares a delivery with Orbit's task
+# A job of the worker, the *follower*, compares each delivery with Orbit's task. It first does so after this time.
+FIRST_CHECK_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
@@ -63,15 +64,18 @@ _defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold",
 
 def send(message: Message, queue: str) -> None:
     """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
+    prepare = partial(_prepare, message, queue)
     # `outside_event_loop` moves the call to another thread if this one runs an event loop. `reconnecting` repeats
-    # `_prepare` once if the database connection is lost.
-    outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
-    is_deferred = _defer.get()(outgoing)
+    # `prepare` once if the database connection is lost.
+    outgoing = outside_event_loop(partial(reconnecting, prepare))
+    defer = _defer.get()  # Outside `holding`, it returns False.
+    is_deferred = defer(outgoing)
     if is_deferred:
         return
-    # `beat.retrying` calls `write`, and calls `_write_if_missing` after a lost connection. Under `celery beat`, it also
-    # waits out an outage.
-    write_with_retries = partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing))
+    first_try = partial(write, outgoing)
+    later_try = partial(_write_if_missing, outgoing)
+    # `beat.retrying` tries again after a lost connection. Under `celery beat`, it also waits out an outage.
+    write_with_retries = partial(beat.retrying, first_try, later_try)
     with masking_errors_of(outgoing.message):
         outside_event_loop(write_with_retries)
 
@@ -92,11 +96,12 @@ def holding(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
 def write(outgoing: Outgoing) -> None:
     """Insert the message's delivery and its outbox entry, in one transaction."""
     submission, reference = outgoing.task, reference_of(outgoing.key)
-    # A call with a unique key may join another task. Then no attempt runs for it, so the follower checks it at once.
+    # A call with a unique key may *join* an equal task that is unfinished, instead of creating its own. No attempt then
+    # runs for this delivery, so the follower checks it at once.
     may_join = submission.unique_key is not None
     delivery = Delivery(
         reference=reference,
-        id_digest=reference_of(outgoing.message.id),
+        id_digest=reference_of(outgoing.message.id),  # `reference_of` hashes any text.
         queue=submission.queue,
         origin_at=origins.current(),  # when the chain, group or chord that this message continues was sent, or now
         starts_at=outgoing.due_at,
@@ -168,16 +173,15 @@ def priority_order(app: Celery) -> str | None:
 
 def _orbit_level(app: Celery, priority: int | str) -> int:
     """Convert Celery's priority to Orbit's, and warn once about each way in which the order may surprise."""
-    # AGED_PRIORITY_MAX is 9, so the level is in the range 0 to 9. Redis runs small numbers first, and Orbit large ones.
     try:
-        level = max(0, min(int(priority), AGED_PRIORITY_MAX))
+        level = max(0, min(int(priority), AGED_PRIORITY_MAX))  # 0 to 9
     except (TypeError, ValueError):
         raise ConfigError(f"priority must be an integer, not {priority!r}") from None
     order = priority_order(app)
     # Under the policy AGED, a task gains priority as it waits, whereas under STRICT the higher level always goes first.
     if level and orbit_backend().known_policy() is Policy.AGED:
         _warn_about_aging()
-    if order == "redis":
+    if order == "redis":  # Redis runs small numbers first, and Orbit runs large ones first.
         return AGED_PRIORITY_MAX - level
     if level and order is None:
         _warn_about_order()

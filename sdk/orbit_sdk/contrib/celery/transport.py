@@ -29,7 +29,8 @@ class QueueLengths:
         require_django()
         from orbit_sdk.contrib.celery import deliveries, reconnection
 
-        return outside_event_loop(partial(reconnection.reconnecting, partial(deliveries.queue_length, queue)))
+        count = partial(deliveries.queue_length, queue)
+        return outside_event_loop(partial(reconnection.reconnecting, count))
 
     def __getattr__(self, name: str) -> NoReturn:
         advice = "Only llen() is answered. Connect to Redis yourself for anything else"
@@ -37,11 +38,15 @@ class QueueLengths:
 
 
 class Channel(ChannelHooks, virtual.Channel):
-    """Writes Celery's messages to the outbox, and counts and purges queues. It refuses to consume."""
+    """Writes Celery's messages to the outbox, and counts and purges queues. It refuses to consume.
+
+    kombu calls the methods. It reaches `count_messages` and `discard_messages` through `ChannelHooks`.
+    """
 
     client = QueueLengths()
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
+        """Write a task's message to the outbox. Every `delay()` and `apply_async()` ends here."""
         require_django()
         from orbit_sdk.contrib.celery import sending
 
@@ -92,7 +97,8 @@ class Channel(ChannelHooks, virtual.Channel):
         require_django()
         from orbit_sdk.contrib.celery import reconnection, revocations
 
-        return outside_event_loop(partial(reconnection.reconnecting, partial(revocations.purge, queue)))
+        purge = partial(revocations.purge, queue)
+        return outside_event_loop(partial(reconnection.reconnecting, purge))
 
     def queue_delete(self, queue: str, *args: object, **options: object) -> NoReturn:
         raise unsupported(

@@ -1,10 +1,10 @@
 """Runs a project's bootsteps, which are Celery's plugins for the start and stop of a worker.
 
-`controller.py` uses this in place of Celery's blueprint. Celery's built-in steps never run, because Orbit does their
-work, so requiring one of them only sets the order.
+`Bootsteps` replaces Celery's *blueprint*, the object that creates, starts and stops a set of steps. Celery's built-in
+steps never run, because Orbit does their work, so requiring one of them only sets the order.
 
-A *blueprint* is the object that creates, starts and stops a set of steps. A step's `parent` is the worker or the
-consumer that it belongs to. `Unsupported` is the error for a feature that Orbit lacks.
+A project registers each step either for the worker or for the consumer, and the step's methods get that object as
+`parent`. So the controller has two `Bootsteps`, and calls `apply`, `start` and `stop` on each.
 """
 
 import logging

@@ -1,9 +1,10 @@
-"""Stores how a run ended in one transaction: the delivery's new state, Celery's result and the messages that follow.
+"""Stores how a run of a Celery task ended, in one transaction: the delivery's state, the result and what follows.
 
-The guarded update of the `Delivery` comes first, so only one process stores the result and continues the canvas.
+An attempt and the follower (`follower.py`) may try to end the same delivery at once. So the transaction begins with an
+update of the `Delivery` that takes effect only if the row has not changed since it was read. Only the process whose
+update succeeds stores Celery's result and sends the next tasks of the chain or chord.
 
-A *run* is one execution of a Celery task, and its *ending* is the state and outcome in which it leaves the delivery.
-The update is *guarded*: it takes effect only if the row has not changed since it was read.
+An *errback* is a signature that Celery calls or sends after a failure.
 """
 
 import logging
@@ -45,9 +46,9 @@ class Commit:
         After an error, this can be called again.
         """
         connection = connections[entries.database()]
-        # `own_statements` limits the time of each statement, and `read_committed` opens the transaction.
+        # `own_statements` limits the time of each statement. `read_committed` opens the transaction, if one is needed.
         with own_statements(), nullcontext() if self._is_one_statement else read_committed():
-            if not deliveries.end(self.delivery, self.ending):  # the guarded update
+            if not deliveries.end(self.delivery, self.ending):  # Another process has changed the row.
                 return False
             with (
                 # Errbacks that Celery would call directly are collected for `call_errbacks`. The others are sent as

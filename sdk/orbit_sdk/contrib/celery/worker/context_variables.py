@@ -21,7 +21,8 @@ def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> objec
     This applies only under `celery worker`. The variables that Orbit sets for an attempt must end with it, so they are
     not kept.
     """
-    if not this_worker().has_celery_defaults:  # under `manage.py orbit`
+    is_celery_worker = this_worker().has_celery_defaults
+    if not is_celery_worker:
         return run(ctx, payload)
     initial = copy_context()
     for variable, value in getattr(_thread, "kept", ()):

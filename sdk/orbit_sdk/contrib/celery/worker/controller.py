@@ -1,13 +1,14 @@
 """Starts and stops a process as Celery's worker does: its settings, signals, logging, bootsteps and children.
 
-Celery's own class reads the options and sends the first signals. Orbit's worker replaces its consumer and its pool.
-`program.Worker` is the subclass for `celery worker`, and `ManagedController` that for `manage.py orbit`.
+Projects rely on what Celery's worker object does around their tasks, such as sending `worker_ready`. So `Controller`
+derives from that object's class, and only leaves the receiving and running of tasks to Orbit's worker, which is the
+parameter `worker` in this file. A controller goes through three steps:
 
-The *template* is a process that is forked before the worker has threads or connections. It forks the children, which
-run the tasks.
+1. The constructor loads the tasks. Celery's part of it reads the options and sends the first signals.
+2. `running` starts the project's bootsteps and forks the template, from which the children that run tasks are forked.
+3. `serving` surrounds the run of Orbit's worker. It gives that worker its pool of children, and sends Celery's signals.
 
-Two objects are called a worker here. The controller stands for Celery's, and the parameter `worker` is Orbit's, which
-receives the tasks. A *background job* is a function that `in_background` runs in a thread, with an event that stops it.
+`program.Worker` is the subclass for `celery worker`, and `ManagedController` is the one for `manage.py orbit`.
 """
 
 import logging
@@ -62,10 +63,11 @@ class Shutdown(NamedTuple):
 class Controller(CeleryWorker):
     """Celery's worker without its consumer and pool. Creating it raises ConfigError if it cannot run here.
 
-    It is the sender of `worker_init`, and the parent of the worker's bootsteps.
+    It is the sender of `worker_init`, and the parent of the worker's bootsteps. Attributes and methods that this file
+    does not define, such as `pidlock`, `options` and `on_close`, are Celery's.
     """
 
-    Blueprint = Bootsteps
+    Blueprint = Bootsteps  # Celery's constructor creates `self.blueprint`, the worker's bootsteps, from this class.
     app_path: str | Celery | None = None  # the value of `celery --app`, which older versions replace with the app
     has_celery_defaults = False  # True under `celery worker`: where Orbit's worker differs, behave like Celery's.
     heartbeat_seconds = 5.0
@@ -92,10 +94,11 @@ class Controller(CeleryWorker):
 
     @property
     def has_children(self) -> bool:
+        """Whether tasks run in child processes. Under `celery worker`, that depends on `--pool`."""
         return True
 
     def install_platform_tweaks(self, worker: object) -> None:
-        """Install nothing, because Celery's signal handlers would act on its own consumer."""
+        """Install no signal handlers. Celery's `on_start` calls this, but its handlers need its own consumer."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -132,8 +135,10 @@ class Controller(CeleryWorker):
             stack.callback(self._template.close)
 
     def _stop(self) -> None:
+        """Close the worker's bootsteps, and then stop or terminate them, as Celery does."""
         self.on_close()
-        self.blueprint.stop(self, "close", "terminate" if self.shutdown.how == "Cold" else "stop")
+        stop_method = "terminate" if self.shutdown.how == "Cold" else "stop"
+        self.blueprint.stop(self, "close", stop_method)
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
@@ -144,12 +149,13 @@ class Controller(CeleryWorker):
         self.presence = Presence(self.app, worker, client)
         draining = threading.Event()
         worker.while_draining(draining.set)
+        # Each job runs in a thread, and gets an event that stops it as its last argument.
         jobs = (self.presence.run, partial(self._send_signals, worker, draining), self._watch_template)
         try:
             self._consumer_steps.start(self.consumer)
             release_connections()
             with in_background(*jobs, on_failure=worker.drain), ExitStack() as stack:
-                stack.callback(draining.set)
+                stack.callback(draining.set)  # This wakes `_send_signals`, so that it can end with the block.
                 yield
         finally:
             self._announce_shutdown()
@@ -158,9 +164,11 @@ class Controller(CeleryWorker):
             self.presence.end()
 
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
+        """Return how many children to start in advance."""
         return worker.concurrency
 
     def _pool_options(self, size: int) -> PoolOptions:
+        """Return how Orbit's worker starts and recycles the children. Without a template, each loads the project."""
         if self._template is None:
             set_up = partial(loading.set_up_spawned, this_worker(), self.app_path, self.app.conf.include)
         else:
@@ -201,7 +209,8 @@ class Controller(CeleryWorker):
                 return
             if worker.is_draining:
                 self._announce_shutdown()
-            if worker.connected and self.presence.is_listed and time.monotonic() >= heartbeat_at:
+            is_operating = worker.connected and self.presence.is_listed  # It gets tasks, and `ping()` finds it.
+            if is_operating and time.monotonic() >= heartbeat_at:
                 heartbeat_at = time.monotonic() + self.heartbeat_seconds
                 self.announce_ready()
                 signals.heartbeat_sent.send(sender=self.consumer)
@@ -226,7 +235,11 @@ def _limit(setting: int | str | None) -> int | None:
 
 
 class ManagedController(Controller):
-    """The controller of `manage.py orbit`, whose own flags choose the concurrency, the queues and the output."""
+    """The controller of `manage.py orbit`, whose own flags choose the concurrency, the queues and the output.
+
+    It overrides Celery's hooks, so that they send the usual signals but print no banner. Celery's constructor calls
+    `on_before_init` and `setup_logging`. `running` calls `on_start`, and `announce_ready` calls `on_consumer_ready`.
+    """
 
     def __init__(self, app: Celery, concurrency: int) -> None:
         super().__init__(app, concurrency=concurrency, pool="prefork", redirect_stdouts=False)
@@ -241,9 +254,11 @@ class ManagedController(Controller):
         set_up_logging(self.app)
 
     def on_start(self) -> None:
+        """Send `celeryd_after_setup`, and warn about Celery's settings that this command's flags overrule."""
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
         for name, used in (("worker_concurrency", self.concurrency), ("worker_pool", "prefork")):
-            if str(self.app.conf[name] or used) != str(used):
+            configured = self.app.conf[name] or used
+            if str(configured) != str(used):  # A setting from the environment is a string.
                 _log.warning("`manage.py orbit` ignores %s, and uses %s. `celery worker` follows it.", name, used)
 
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
@@ -262,8 +277,8 @@ class ManagedController(Controller):
 
 def set_up_logging(app: Celery) -> None:
     """Set up Celery's logging at the level of the project's root logger."""
-    # Celery adds a console handler to the root logger. Orbit's worker would then take the root's default level,
-    # WARNING, for the project's choice, and stop logging its events.
+    # Celery is about to add a console handler to the root logger. Orbit's worker would conclude that the project has
+    # configured logging, and follow the root's default level, WARNING. That would hide its events, which are INFO.
     if not events.configured_level():
         events.logger.setLevel(logging.INFO)
     app.log.setup(logging.getLogger().level, hostname=this_worker().hostname)

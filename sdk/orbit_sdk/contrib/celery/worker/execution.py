@@ -1,17 +1,19 @@
 """Runs one attempt of a Celery task, and turns its ending into what the worker reports to Orbit.
 
-`run_attempt` is the handler of every Celery task. It claims the message's `Delivery`, discards a revoked task, makes an
-early one wait, and lets `runs.Run` call the function. Like any handler, it reports by returning a result, or by raising
-`Fail` or, for a wait, `Suspended`.
+`run_attempt` is the handler of every Celery task. It has four steps:
 
-An *ending* is the state in which a run leaves the delivery, with an `outcome`: the result, the error or a reason. The
-*follower* is a background job that tells Celery about the endings that no attempt has stored. A *canvas* is a
-chain, group or chord.
+1. It claims the message's `Delivery`, so that no earlier attempt can store an outcome any more.
+2. It discards the task if that is revoked or expired, and makes it wait if it has come too early.
+3. It lets `runs.Run` call the function and store the *ending*: the delivery's new state, with an `outcome`, which is
+   the result, the error or a reason.
+4. It reports the ending as any handler does: it returns a result, or raises `Fail` or, for a wait, `Suspended`.
+
+If no attempt gets to store an ending, a background job, the *follower* (`follower.py`), tells Celery later.
 """
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NoReturn
@@ -66,9 +68,10 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
         return _report(ctx, ending)
     _announce(request)
     run = Run(ctx, options, request, delivery)
-    continues_canvas = task.name == CHORD_UNLOCK  # Its function sends the chord's body.
-    # `continuing` makes the messages that are sent in the block part of this delivery's canvas.
-    with origins.continuing(delivery) if continues_canvas else nullcontext():
+    # The function of `chord_unlock` sends its chord's body. `continuing` dates that message from the time when the
+    # chord was sent, so that the same revocations apply to it.
+    sends_chord_body = task.name == CHORD_UNLOCK
+    with origins.continuing(delivery) if sends_chord_body else nullcontext():
         ending = run.to_end()
     return _report(ctx, ending, run.retry_of)
 
@@ -82,9 +85,10 @@ def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
     if first_run is not None:
         return first_run
     with deliveries.locked(ctx, reference) as delivery:
-        # A replay is a new task in Orbit with the same message. So this task is one if the delivery names another task,
-        # or if the delivery ended before it was linked to any task.
-        is_replay = delivery.task_id != ctx.task.task_id and (delivery.task_id or delivery.has_ended)
+        # A replay is a new task in Orbit with the same message, so it finds a delivery that was used before. A delivery
+        # can have ended without learning a task's ID, for example if its outbox entry was refused.
+        was_used = bool(delivery.task_id or delivery.has_ended)
+        is_replay = was_used and delivery.task_id != ctx.task.task_id
         if is_replay:
             requests.reopen(task, payload, delivery, ctx.task.task_id)
         deliveries.start(ctx, delivery)
@@ -110,7 +114,7 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
 
 def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
     """End a task that is revoked or expired, and return that ending. Return None if the task may run."""
-    # A deadline in Orbit would also stop a running task, which `expires` does not.
+    # Celery's `expires` only prevents a start. It is checked here, because a deadline in Orbit stops running tasks too.
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
     if not is_expired and not _is_revoked(ctx, request, delivery):
         return None
@@ -146,7 +150,8 @@ def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
 def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> float | None:
     """Return when the stored retry is due, if Orbit has started it early by mistake. Otherwise return None.
 
-    That happens if a worker is lost after it has stored a retry, and before it has reported the wait.
+    For example, a task calls `self.retry(countdown=600)`, and its worker stores the retry in the delivery. If the
+    worker dies before it reports the wait, Orbit knows nothing of the ten minutes, and may start the task again sooner.
     """
     if delivery.retry is None or request.eta is None:
         return None
@@ -182,10 +187,12 @@ def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> objec
         return ending.outcome
     if ending.state in (State.REVOKED, State.MOVED):  # MOVED: the retry went to another queue or broker.
         _cancel(ctx, ending, retry_of)
-    if ending.due_at is None:  # a failure; if it is WAITING, Orbit's retry policy repeats the task
-        raise Fail(**ending.outcome, retryable=ending.state is State.WAITING)
+    if ending.due_at is None:  # The task has failed.
+        is_retried_by_policy = ending.state is State.WAITING
+        raise Fail(**ending.outcome, retryable=is_retried_by_policy)
+    # The task has sent a retry or requeued its message, and runs again at `due_at`.
     if ending.retry is not None:
-        ctx.log.info("%s", ending.outcome)
+        ctx.log.info("%s", ending.outcome)  # Celery's text, such as "Retry in 60s"
     raise Suspended(_until(ending.due_at), retry_of=retry_of)
 
 
@@ -226,8 +233,13 @@ def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
             raise OrbitError(f"the task cannot be reconciled: {failure}") from failure
         ctx.args, ctx.kwargs = list(request.args), request.kwargs
         with concealing(request):
-            # The lambda stands for the middleware, of which a Celery task has none. `results.stored` converts the
-            # answer's result.
-            return reconciler(function, lambda *_: nullcontext(), partial(results.stored, request))(ctx, payload)
+            convert_result = partial(results.stored, request)
+            handler = reconciler(function, _no_middleware, convert_result)
+            return handler(ctx, payload)
 
     return ask
+
+
+def _no_middleware(ctx: Context, payload: Any) -> AbstractContextManager[object]:
+    """Return an empty context. `reconciler` enters a task's middleware through this, and a Celery task has none."""
+    return nullcontext()

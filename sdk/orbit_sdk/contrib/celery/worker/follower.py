@@ -1,15 +1,18 @@
 """The follower: a background job that keeps Celery's results in step with Orbit's tasks.
 
-An attempt normally stores its own result. After a cancel, a crash or an operator's decision, none does. The follower
-finds the `Delivery` rows that may disagree with their tasks, and has `settling.py` *settle* each: compare it with the
-task, and tell Celery what is missing. It also deletes the rows that are no longer needed.
+An attempt normally stores its own result. After a cancel, a crash or an operator's decision, no attempt does, and the
+result would stay open. The follower finds the `Delivery` rows of such tasks, and has `settling.py` *settle* each:
+compare it with the task, and tell Celery what is missing. It also deletes the rows that are no longer needed.
 
-The follower learns of most endings from Orbit's event feed, and gives those deliveries an *urgent* check. Every
-delivery also gets *routine* checks at growing intervals, which cover outbox entries that Orbit refused and events that
-no worker read. Many cancels at once are handled as a *batch*, by `mass_cancels.py`.
+Each delivery's `check_at` says when it is next settled. A round of the follower has three steps:
 
-A follower *claims* a delivery by setting its `check_at` to a time in the future. The claim lasts while the row has that
-exact value, so it ends when a new event resets the column. If the follower dies, the check becomes due again.
+1. It settles the deliveries that are due. Urgent checks come first. Routine checks, which every delivery gets at
+   growing intervals, cover outbox entries that Orbit refused and events that no worker read.
+2. It reads Orbit's event feed, and makes an urgent check due for each task that has ended without a stored success.
+3. If many tasks were canceled at once, it stores their results as a *batch*, through `mass_cancels.py`.
+
+Before it settles a delivery, a follower *claims* it by setting `check_at` to a time in the future. The claim lasts
+while the row has that exact value, so a new event ends it. If the follower dies, the check becomes due again.
 """
 
 import logging
@@ -77,45 +80,46 @@ class Follower:
 
     def run(self, stopping: threading.Event) -> None:
         """Follow the event feed and run the due checks, until `stopping` is set."""
-
-        def check() -> float:  # It does one round, and returns the seconds until the next.
-            is_behind = self._settle_due(stopping)
-            is_behind |= bool(self._batches)
-            event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
-            # While the relay delivers a mass cancel, new tasks wait behind it, so this job slows down to let it finish.
-            must_yield = bool(self._batches) and revocations.is_relay_behind()
-            # A full page means that more events wait. Reading them takes canceled tasks out of their queues, so it
-            # comes before the slow work of storing a batch's results.
-            if event_count < PAGE_LIMIT_MAX:
-                self._settle_batch()
-            if must_yield:
-                return YIELD_SECONDS
-            return 0.0 if is_behind else pause_after(event_count)
-
-        def check_in_turn() -> float:
-            pause = in_turn(self._lease, check)  # It calls `check` unless another process has the lease.
-            # No other process knows the batches that this one has claimed, so it finishes them without the lease.
-            if self._lease.is_standby and self._settle_batch():
-                return 0.0
-            return pause
-
+        next_round = partial(self._run_round_or_stand_by, stopping)
         with closing(self._lease):
             poll(
                 stopping,
-                check_in_turn,
-                "update Celery's results",
+                next_round,
+                "update Celery's results",  # It completes the log message "This worker cannot …".
                 release=release_pooled_connections,
                 shares_connection=True,
             )
 
+    def _run_round_or_stand_by(self, stopping: threading.Event) -> float:
+        """Run a round unless another process has the lease. Return the seconds until the next call."""
+        pause = in_turn(self._lease, partial(self._run_round, stopping))
+        # No other process knows the batches that this one has claimed, so it finishes them without the lease.
+        if self._lease.is_standby and self._settle_batch():
+            return 0.0
+        return pause
+
+    def _run_round(self, stopping: threading.Event) -> float:
+        """Settle due deliveries, read a page of events, and settle a batch. Return the seconds until the next round."""
+        has_more_checks = self._settle_due(stopping)
+        is_behind = has_more_checks or bool(self._batches)
+        event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
+        # While the relay delivers a mass cancel, new tasks wait behind it, so this job slows down to let it finish.
+        must_slow_down = bool(self._batches) and revocations.is_relay_behind()
+        # Reading events takes canceled tasks out of their queues, so it comes before the slow work of a batch.
+        has_read_all_events = event_count < PAGE_LIMIT_MAX
+        if has_read_all_events:
+            self._settle_batch()
+        if must_slow_down:
+            return YIELD_SECONDS
+        return 0.0 if is_behind else pause_after(event_count)
+
     def catch_up(self) -> None:
-        """Read events and settle deliveries until nothing urgent is left."""
-        while (
-            self._read_events(wait_ms=None) >= PAGE_LIMIT_MAX
-            or self._settle_batch()
-            or self._settle_due(threading.Event())
-        ):
-            pass
+        """Read events and settle deliveries until nothing urgent is left. A `--burst` worker calls this, not `run`."""
+        never_stopping = threading.Event()
+        has_more = True
+        while has_more:
+            has_more_events = self._read_events(wait_ms=None) >= PAGE_LIMIT_MAX
+            has_more = has_more_events or self._settle_batch() or self._settle_due(never_stopping)
 
     def _read_events(self, *, wait_ms: int | None) -> int:
         """Handle the next page of the event feed, store the new position, and return the number of events."""
@@ -140,17 +144,21 @@ class Follower:
         if len(canceled) >= revocations.BATCH_MIN:
             for task_id in self._add_batch(canceled):
                 del latest_events[task_id]
-        known = list(Delivery.objects.filter(task_id__in=latest_events).values_list("reference", "task_id", "state"))
-        agreed = {
-            reference
-            for reference, task_id, state in known
-            if latest_events[task_id].state is TaskState.SUCCEEDED and state in (State.SUCCESS, State.IGNORED)
-        }
-        doubtful = {reference for reference, _, _ in known} - agreed
-        for task_id in latest_events.keys() - {task_id for _, task_id, _ in known}:
-            reference = self._reference_if_never_begun(latest_events[task_id])
-            if reference is not None:
+        agreed: set[str] = set()  # Both sets have references of deliveries.
+        doubtful: set[str] = set()
+        linked_task_ids: set[str] = set()
+        linked = Delivery.objects.filter(task_id__in=latest_events).values_list("reference", "task_id", "state")
+        for reference, task_id, state in linked:
+            linked_task_ids.add(task_id)
+            has_succeeded = latest_events[task_id].state is TaskState.SUCCEEDED
+            if has_succeeded and state in (State.SUCCESS, State.IGNORED):
+                agreed.add(reference)
+            else:
                 doubtful.add(reference)
+        for task_id in latest_events.keys() - linked_task_ids:
+            unlinked_reference = self._reference_if_never_begun(latest_events[task_id])
+            if unlinked_reference is not None:
+                doubtful.add(unlinked_reference)
         if agreed:
             statements.delete(Delivery, agreed)
         # `bulk.change` locks the deliveries with these references in parts, and calls the function with each part.
@@ -164,20 +172,20 @@ class Follower:
         rows = _outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True)
         entry_by_reference = {reference_of(row.key): row for row in rows}
         claimed_until = time.time() + BATCH_SECONDS
-        handled_task_ids = {
-            row.task_id for row in entry_by_reference.values()
-        }  # It includes Django tasks, which have no delivery.
+        # This includes Django tasks, which have no delivery and so need nothing.
+        handled_task_ids = {row.task_id for row in entry_by_reference.values()}
 
-        # It also removes from `covered` the tasks that the batch cannot settle.
         def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
+            """Claim and return the deliveries that a batch can settle. Take the others out of `handled_task_ids`."""
             waiting = []
             for delivery in locked:
-                # "" means that no attempt has begun.
-                is_same_task = delivery.task_id in ("", entry_by_reference[delivery.reference].task_id)
+                canceled_id = entry_by_reference[delivery.reference].task_id
+                # The delivery's task ID is "" until an attempt begins. After a replay, it is that of the replay.
+                is_same_task = delivery.task_id in ("", canceled_id)
                 if is_same_task and delivery.state == State.WAITING and not delivery.has_ended:
                     waiting.append(delivery)
                 elif not (is_same_task and _is_settled(delivery)):
-                    handled_task_ids.discard(entry_by_reference[delivery.reference].task_id)
+                    handled_task_ids.discard(canceled_id)
             deliveries.leave_queue(waiting)
             return bulk.update(waiting, is_urgent=True, check_at=claimed_until)
 
@@ -201,10 +209,11 @@ class Follower:
         return True
 
     def _reference_if_never_begun(self, event: Event) -> str | None:
-        """Return the delivery's reference from the payload of the event's task, if that may have had no attempt.
+        """Fetch the event's task, and return the reference in its payload. Return None unless it is a Celery task.
 
-        A delivery learns its task's ID from the first attempt, so until then it cannot be found by that ID. Two kinds
-        of task are not worth the request: one that has succeeded, and a superseded one, as Celery tasks never debounce.
+        A delivery learns its task's ID from the first attempt. So if a task was canceled before any attempt, only its
+        payload leads to the delivery. No request is made for a task that has succeeded, which has had an attempt, or
+        for one that debounce has superseded, which cannot be a Celery task.
         """
         if event.type is not EventType.SUCCEEDED and "superseded_by" not in (event.data or {}):
             with suppress(NotFound):  # The task was pruned.
@@ -214,9 +223,8 @@ class Follower:
     def _settle_due(self, stopping: threading.Event) -> bool:
         """Settle some deliveries whose checks are due, and prune revocations. Return whether more may be urgent."""
         due = Delivery.objects.filter(check_at__lte=time.time()).order_by("check_at").values_list("pk", "check_at")
-        due_checks = list(
-            due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND]
-        )  # SQLite needs a comparison for its index.
+        # For `is_urgent=True`, Django would write no comparison, and SQLite would not use the index.
+        due_checks = list(due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND])
         is_behind = len(due_checks) == URGENT_PER_ROUND
         if time.monotonic() >= self._routine_at:
             self._routine_at = time.monotonic() + ROUTINE_SECONDS
@@ -275,6 +283,6 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
 def _is_settled(canceled: Delivery) -> bool:
     """Return whether a canceled delivery needs no check before its task is pruned.
 
-    One with secrets needs further checks, which must notice an erasure.
+    A delivery that stores a sensitive message does need checks. It must be deleted once Orbit has erased the payload.
     """
     return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

@@ -89,6 +89,8 @@ def alert_follower(ctx: Context) -> None:
 def record_kill(task: Task, ctx: Context, report: Report) -> None:
     """Store the ending of a task that a hard time limit or `terminate` has killed, if its report may come too late.
 
+    The worker calls this with its `report` for Orbit (`library.py` registers it).
+
     Normally Orbit gets the report, and the follower then tells Celery. After a database outage or a lost lease, the
     task may already be UNKNOWN, and Orbit would refuse the report.
     """

@@ -1,6 +1,11 @@
 """Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name.
 
-The *controller* stands in for Celery's worker: it reads Celery's settings, sends its signals and starts its children.
+`manage.py orbit` knows nothing of Celery, and reaches it only through `CeleryTasks`. It enters `running` when the
+process starts, calls `register` when it creates its worker, and enters `serving` while that worker runs. Beside the
+worker, it runs `follow` as a background job.
+
+Most of the work is left to the *controller* (`controller.py`). That object stands in for Celery's worker: it reads
+Celery's settings, sends its signals and starts its children.
 """
 
 import logging
@@ -76,8 +81,8 @@ class CeleryTasks:
         in_children = self._controller is None or self._controller.has_children
         for name, task in list(all_tasks(self._app).items()):
             options = options_of(task)
-            # `run_attempt` is the handler. The wrapper carries context variables over from the thread's previous task.
-            run = partial(keeping_variables, partial(run_attempt, task, options))
+            attempt = partial(run_attempt, task, options)
+            run = partial(keeping_variables, attempt)  # It carries context variables over from the previous task.
             register(
                 handlers,
                 run if self._through is None else partial(self._through, run),

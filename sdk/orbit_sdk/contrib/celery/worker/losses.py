@@ -1,9 +1,8 @@
 """Decides what the worker reports for a Celery task whose child process has reported nothing.
 
-The child may have failed to start, died, or been killed by a shutdown. The task's `Delivery` shows how far it had come.
-
-Those three cases are the `Loss` values NOT_STARTED, DIED and INTERRUPTED. The cancel reason LEASE_LOST is about
-something else: the worker has lost the attempt's lease. WORKER_LOST is the error code of a task whose child has died.
+The pool of children calls `report` with a `Loss`: the child did not start (NOT_STARTED), has died (DIED), or was killed
+by a shutdown (INTERRUPTED). The task's `Delivery` shows whether the function was running at that moment. If it was not,
+the task can simply run again. If it was, the task's options decide.
 """
 
 from celery import Celery
@@ -28,9 +27,10 @@ from orbit_sdk.worker.running.pool import Loss, report_of_loss
 def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_tasks: bool) -> Report | None:
     """Return the report for an attempt whose child is lost, or None to let its lease expire.
 
-    The task is postponed if it was not running, or if a shutdown interrupted it and it is safe to repeat. A *plain*
-    task has no safe retry policy, no `atomic` and no `reconcile`. With `fails_plain_tasks`, it fails when its child
-    dies, as it does in Celery. Any other loss is reported as for a task of Orbit's own.
+    - The task is postponed if it was not running, or if a shutdown interrupted it and it is safe to repeat.
+    - With `fails_plain_tasks`, a task whose child has died fails with WORKER_LOST, as it does in Celery. That applies
+      only to a *plain* task, which has no safe retry policy, no `atomic` and no `reconcile`.
+    - Any other loss is reported as for a task of Orbit's own.
     """
     try:
         was_running = loss is not Loss.NOT_STARTED and _was_running(ctx)
@@ -44,9 +44,10 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
     if not was_running or repeats_after_shutdown:
         if was_running:
             _requeue(ctx)
-        # This report makes the task wait and run again.
-        return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
+        short_wait = postponed(ctx, message)  # the exception with which a handler asks to run again later
+        return report_of_exception(short_wait, asked_to_stop=False, with_traceback=False)
     fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
+    # If the worker had lost the attempt's lease, the child's death counts as a consequence, and is not reported.
     if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)
@@ -55,7 +56,7 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
 def _requeue(ctx: Context) -> None:
     """Mark the delivery as waiting again.
 
-    Its queue's length then counts it, from which an autoscaler learns that it needs a worker.
+    The task then counts in its queue's length again, so an autoscaler sees that a worker is needed.
     """
     attempt = {"task_id": ctx.task.task_id, "fencing_token": int(ctx.fencing_token)}
     # This unsaved object describes the row as it should be. `end` changes the row only if it matches.

@@ -1,9 +1,9 @@
 """Stores Celery's results for a batch of canceled tasks. The follower (`follower.py`) calls it.
 
-It reads the messages from the outbox instead of asking Orbit for each, and stores many results per transaction.
+Settling each task alone would take a request to Orbit and a transaction. A batch instead reads the messages from the
+outbox, stores many results per transaction, and sends `task_revoked` after each commit.
 
-A task in a *canvas* (a chain or a chord) is the exception, and ends in a transaction of its own. `@concealed` masks a
-task's sensitive arguments in whatever the decorated function logs or stores.
+A task in a *canvas* (a chain or a chord) is the exception, and ends in a transaction of its own.
 """
 
 from collections.abc import Sequence
@@ -37,56 +37,78 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
     The follower has claimed the deliveries by setting their `check_at` to the time `claim`. A delivery whose `check_at`
     has changed since then is skipped. Errors of the result backend pass through.
     """
-    connection = connections[entries.database()]
-    sent = OutboxEntry.objects.using(connection.alias).filter(pk__in=entry_ids)
-    columns = ("key", "task_id", "request", "created_at")
-    rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
-    # After a restore of Orbit's database, the tasks that these endings send may already have run. They are submitted
-    # with a restore token, so that Orbit runs them only if that is safe.
-    restored = RestoredEntries(client)
-    restore_tokens = {reference: restored.token_of(row.request, row.created_at) for reference, row in rows.items()}
-    task_ids = {reference: row.task_id for reference, row in rows.items()}
-    requests: dict[str, Request] = {}  # by reference; `end_locked` adds them, and `finish` takes them out
+    _Batch(app, client, entry_ids, claim).settle()
 
-    def end_locked(locked: list[Delivery]) -> list[Delivery]:
+
+class _Batch:
+    """The outbox entries of the canceled tasks. Its dictionaries are keyed by the reference of each delivery."""
+
+    def __init__(self, app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
+        self._app = app
+        self._client = client
+        self._claim = claim
+        self._connection = connections[entries.database()]
+        sent = OutboxEntry.objects.using(self._connection.alias).filter(pk__in=entry_ids)
+        columns = ("key", "task_id", "request", "created_at")
+        rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
+        # After a restore of Orbit's database, the tasks that these endings send may already have run. They are
+        # submitted with a restore token, so that Orbit runs them only if that is safe.
+        restored = RestoredEntries(client)
+        self._restore_tokens = {
+            reference: restored.token_of(row.request, row.created_at) for reference, row in rows.items()
+        }
+        self._task_ids = {reference: row.task_id for reference, row in rows.items()}
+        self._submission_texts = {reference: row.request for reference, row in rows.items()}
+        self._requests: dict[str, Request] = {}  # `_end_locked` adds Celery's requests, and `_finish` takes them out.
+
+    def settle(self) -> None:
+        references = list(self._task_ids)
+        with own_statements():
+            for start in range(0, len(references), RESULTS_PER_TRANSACTION):
+                part = references[start : start + RESULTS_PER_TRANSACTION]
+                # `change_parts` locks the waiting deliveries, calls `_end_locked`, commits, and yields its result.
+                for committed in bulk.change_parts(part, self._end_locked, only_waiting=True):
+                    self._finish(committed)
+
+    def _end_locked(self, locked: list[Delivery]) -> list[Delivery]:
         """End the claimed deliveries that are in no canvas. Return all claimed ones whose messages are readable."""
         for delivery in locked:
-            submission = decode(rows[delivery.reference].request)
-            # A `task_id` of "" means that no attempt has begun.
-            is_claimed = delivery.check_at == claim and delivery.task_id in ("", task_ids[delivery.reference])
-            # The payload of a sensitive task may have been erased from its entry, and then has no reference.
-            if is_claimed and reference_in(submission.get("payload")) is not None:
-                requests[delivery.reference] = Settlement(app, client, delivery).request_in(submission)
-        readable = [delivery for delivery in locked if delivery.reference in requests]
-        alone = [delivery for delivery in readable if not _is_in_canvas(requests[delivery.reference])]
-        deliveries.end_canceled(alone, task_ids)
+            self._read_request_if_claimed(delivery)
+        readable = [delivery for delivery in locked if delivery.reference in self._requests]
+        without_canvas = [delivery for delivery in readable if not self._has_canvas(delivery)]
+        deliveries.end_canceled(without_canvas, self._task_ids)
         # A result backend that calls `close_old_connections()` would undo the transaction, so `close` is disabled.
-        with internals.replaced(connection, close=lambda: None):
-            for delivery in alone:
-                _store_result(requests[delivery.reference])
-        connection.validate_no_broken_transaction()  # Celery may have caught an error that broke it.
+        with internals.replaced(self._connection, close=lambda: None):
+            for delivery in without_canvas:
+                _store_result(self._requests[delivery.reference])
+        self._connection.validate_no_broken_transaction()  # Celery may have caught an error that broke it.
         return readable
 
-    def finish(committed: list[Delivery]) -> None:
+    def _read_request_if_claimed(self, delivery: Delivery) -> None:
+        """Build Celery's request from the outbox entry, unless the delivery has changed since the follower's claim."""
+        reference = delivery.reference
+        submission = decode(self._submission_texts[reference])
+        # A `task_id` of "" means that no attempt has begun.
+        is_claimed = delivery.check_at == self._claim and delivery.task_id in ("", self._task_ids[reference])
+        # The payload of a sensitive task may have been erased from its entry, and then has no reference.
+        if is_claimed and reference_in(submission.get("payload")) is not None:
+            self._requests[reference] = Settlement(self._app, self._client, delivery).request_in(submission)
+
+    def _finish(self, committed: list[Delivery]) -> None:
         """After the commit, send the signals of the ended deliveries, and end each one that is in a canvas."""
         # Ending a task in a canvas can raise an error. Those tasks come last, so the others still get their signals.
-        for delivery in sorted(committed, key=lambda delivery: _is_in_canvas(requests[delivery.reference])):
-            request = requests.pop(delivery.reference)
-            with inheriting(restore_tokens[delivery.reference]):
+        for delivery in sorted(committed, key=self._has_canvas):
+            reference = delivery.reference
+            request = self._requests.pop(reference)
+            with inheriting(self._restore_tokens[reference]):
                 if _is_in_canvas(request):
-                    Settlement(app, client, delivery).run_canceled(task_ids[delivery.reference], request)
+                    Settlement(self._app, self._client, delivery).run_canceled(self._task_ids[reference], request)
                 else:
-                    with slow_hooks.watching(request, delivery.reference):  # It reports receivers that are slow.
+                    with slow_hooks.watching(request, reference):  # It reports receivers that are slow.
                         _announce(request)
 
-    references = list(rows)
-    with own_statements():
-        for start in range(0, len(references), RESULTS_PER_TRANSACTION):
-            part = references[start : start + RESULTS_PER_TRANSACTION]
-            # `change_parts` locks the waiting deliveries, calls `end_locked` with them, commits, and yields what that
-            # returned.
-            for committed in bulk.change_parts(part, end_locked, only_waiting=True):
-                finish(committed)
+    def _has_canvas(self, delivery: Delivery) -> bool:
+        return _is_in_canvas(self._requests[delivery.reference])
 
 
 def _is_in_canvas(request: Request) -> bool:
@@ -99,6 +121,7 @@ def _is_in_canvas(request: Request) -> bool:
 
 @concealed
 def _store_result(request: Request) -> None:
+    """Store REVOKED in Celery's result backend. The decorator masks a sensitive task's arguments meanwhile."""
     context = internals.context_of(request)
     request.task.backend.mark_as_revoked(request.id, "revoked", request=context, store_result=request.store_errors)
 

@@ -1,10 +1,13 @@
 """Implements `celery worker` for an app whose broker is Orbit.
 
-Celery parses the flags, and creates and starts `Worker`. That runs `_Service`, which is the command `manage.py orbit`
-with Celery's options. The *node* is the Orbit server that this command may start as its child.
+The command keeps Celery's flags, signals and output, but what receives the tasks is `manage.py orbit`. It runs so:
 
-Two objects are workers. The class `Worker` takes the place of Celery's worker, and is called the *controller*. A
-parameter named `worker` is Orbit's own worker, which receives the tasks.
+1. Celery parses the flags and creates `Worker`, the *controller*, which takes the place of Celery's worker object.
+2. Celery calls `Worker.start`, which runs `_Service`. That is the command `manage.py orbit` with Celery's options.
+3. The command starts the controller's processes (`start_libraries`), and then an Orbit server, the *node*, if the
+   project has one (`run_node`). Finally it runs Orbit's own worker until a signal stops it (`run_worker`).
+
+A parameter named `worker` is always Orbit's own worker.
 
 `log_file.connect()` makes Orbit's warnings reach the `--logfile`. It is called again after each step in which Celery or
 the project may have reconfigured logging.
@@ -66,12 +69,17 @@ LAST_REPORTS_SECONDS = 5.0  # how long a shutdown tries to report results to a s
 
 
 class Worker(Controller):
-    """`app.Worker` of an app whose broker is Orbit."""
+    """`app.Worker` of an app whose broker is Orbit.
+
+    It derives from Celery's worker class through `Controller`. Celery's constructor sets the attributes for the flags,
+    such as `concurrency`, `loglevel` and `options`.
+    """
 
     has_celery_defaults = True  # Where Orbit's worker differs from Celery's, behave like Celery's.
 
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
-        this_process.app = app = app or self.app
+        app = app or self.app  # Celery sets `app` on the class.
+        this_process.app = app  # From now on, the adapter uses this app's settings and tasks.
         context = click.get_current_context(silent=True)
         if context is not None:
             self.app_path = context.find_root().params.get("app")
@@ -83,7 +91,9 @@ class Worker(Controller):
         self.log_file.connect()
         self.database_wait = DatabaseWait(app)
         with _exiting_on_errors(self.log_file):
-            self.database_wait.retrying(partial(_run_checks, self.log_file), options.get("pidfile"))
+            # The checks load the project, which may query a database that is down. Celery has not written its pidfile
+            # yet, so `retrying` keeps one during the wait, by which `celery multi stop` can find this process.
+            self.database_wait.retrying(partial(_run_checks, self.log_file), pidfile=options.get("pidfile"))
             super().__init__(app, hostname=hostname, **options)
             self.pool_name = _name_of(self.pool_cls)
         if self.pool_name == "solo":
@@ -93,6 +103,7 @@ class Worker(Controller):
 
     @property
     def has_children(self) -> bool:
+        """Whether tasks run in child processes. The other pools run them in this process."""
         return self.pool_name == "prefork"
 
     def start(self) -> None:
@@ -104,14 +115,20 @@ class Worker(Controller):
             process_exit.restart([sys.executable, *sys.orig_argv[1:]])
 
     def on_init_blueprint(self) -> None:
+        """Set up Celery's logging, and reconnect the log file. Celery's constructor calls this."""
         super().on_init_blueprint()
         self.log_file.connect()
 
     def purge_messages(self) -> None:
+        """Wait for the database, and empty the queues. Celery's `on_start` calls this for `--purge`."""
         self.database_wait.until_connected()
         super().purge_messages()
 
     def on_start(self) -> None:
+        """Print Celery's banner, pass the logging flags on to children, and warn about flags that work differently.
+
+        `Controller.running` calls this first, before any process is forked.
+        """
         super().on_start()
         self.log_file.connect()
         repeat_in_children(  # Each child that runs a Django task calls `log_like_worker` with these arguments.
@@ -124,23 +141,31 @@ class Worker(Controller):
         # Only a worker that starts a server needs the database now. Any other can start without it.
         if node_to_start(orbit_backend().alias) is not None:
             self.database_wait.until_connected()
-        differences = [text for is_given, text in self._flag_differences() if is_given]
+        differences = list(self._flag_differences())
         if differences:
             _log.warning("On Orbit, %s.", "; ".join(differences))
 
-    def _flag_differences(self) -> Iterator[tuple[object, str]]:
-        """Yield each flag that works differently on Orbit, as whether it was given and the text for the warning."""
-        yield self.autoscale, f"--autoscale keeps its maximum of {self.concurrency}"
-        has_multiplier = self.prefetch_multiplier != DEFAULT_PREFETCH_MULTIPLIER
-        yield has_multiplier, "--prefetch-multiplier has no effect, as only short tasks are prefetched"
-        yield self.optimization == "fair", "-O has no effect, as a task always goes to a free child"
-        yield self.task_events, "task events (-E) are not sent, so use the admin site or /metrics"
-        yield self.statedb, "--statedb has no effect, as revoked IDs are in the database"
+    def _flag_differences(self) -> Iterator[str]:
+        """Yield a description of each flag that was given and works differently on Orbit."""
+        if self.autoscale:
+            yield f"--autoscale keeps its maximum of {self.concurrency}"
+        if self.prefetch_multiplier != DEFAULT_PREFETCH_MULTIPLIER:
+            yield "--prefetch-multiplier has no effect, as only short tasks are prefetched"
+        if self.optimization == "fair":
+            yield "-O has no effect, as a task always goes to a free child"
+        if self.task_events:
+            yield "task events (-E) are not sent, so use the admin site or /metrics"
+        if self.statedb:
+            yield "--statedb has no effect, as revoked IDs are in the database"
         for name in ("gossip", "mingle", "heartbeat"):
-            yield self.options.get(f"without_{name}"), f"--without-{name} has no effect, as workers exchange no events"
+            if self.options.get(f"without_{name}"):
+                yield f"--without-{name} has no effect, as workers exchange no events"
 
     def start_processes(self, stack: ExitStack) -> None:
-        """Fork the template and, for `--beat`, the scheduler. Without children, prepare this process to run tasks."""
+        """Fork the template and, for `--beat`, the scheduler. Without children, prepare this process to run tasks.
+
+        `Controller.running` calls this after `on_start`. The callbacks on `stack` run when the worker stops.
+        """
         super().start_processes(stack)
         if self.options.get("beat"):
             close_before_fork()
@@ -167,7 +192,11 @@ class Worker(Controller):
 
 
 class _Service(orbit.Command):
-    """`manage.py orbit` with Celery's options, output and stop signals."""
+    """`manage.py orbit` with Celery's options, output and stop signals.
+
+    `run` calls the base class's `handle`. That enters `start_libraries` and `run_node`, calls `run_worker`, and
+    finally asks for `exit_status`. It shows its messages through `_report`, `_print` and `_warn`.
+    """
 
     reloads = False  # The worker does not restart when the code changes.
 
@@ -179,6 +208,7 @@ class _Service(orbit.Command):
         self._has_node_failed = False
 
     def run(self) -> None:
+        """Run the command with its default options, except for those that Celery's flags and settings decide."""
         controller = self._controller
         defaults = vars(self.create_parser("celery", "worker").parse_args([]))
         chosen = {"backend": orbit_backend().alias, "concurrency": controller.concurrency, "drain_timeout": math.inf}
@@ -188,37 +218,42 @@ class _Service(orbit.Command):
 
     @contextmanager
     def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
+        """Run the controller's bootsteps and processes during the block, and yield the Celery tasks to serve."""
         with self._controller.running():
             options["queue"] = self._controller.served_queues()  # A receiver of `celeryd_after_setup` can change them.
+            # Celery's solo pool runs tasks in the main thread, so each handler's call is handed over to that thread.
             call_in_main_thread = self._main_thread.call if self._controller.pool_name == "solo" else None
-            yield [CeleryTasks(self._controller, options["queue"], call_in_main_thread)]
+            yield [CeleryTasks(self._controller, options["queue"], through=call_in_main_thread)]
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
         """Run Orbit's worker until it stops. Meanwhile, this thread makes the calls that need the main thread."""
-        worker.name = this_worker().name[-NAME_LENGTH_MAX:]
+        worker.name = this_worker().name[-NAME_LENGTH_MAX:]  # Celery's node name, followed by the process ID
+        # Celery sends `worker_ready` in the main thread, before the first task.
         worker.before_connecting(partial(self._main_thread.call, self._announce_ready))
         stop_handlers = Stops(self._controller, worker)
-        forced_exit_status = 1  # `abandon_leftovers` uses this exit status if it has to force the exit.
-        with collecting_zombies():
+        forced_exit_status = 1  # for the case that threads which tasks have started block the normal exit
+        with collecting_zombies():  # As PID 1 of a container, this process must collect exited orphans.
             orphan_guard = guard_against_orphans()  # Until it is closed, the children end with this process.
-            worker.start()
-            stop_handlers.install()
+            worker.start()  # in a background thread
+            stop_handlers.install()  # for SIGTERM, SIGINT, SIGQUIT and SIGHUP
             self._main_thread.serve(partial(self._keeps_running, worker))
         try:
-            unfinished_attempts = worker.join()
+            unfinished_attempts = worker.join()  # The worker has stopped. This raises its error, if it had one.
             if not unfinished_attempts:
                 orphan_guard.close()
                 if stop_handlers.is_requested and not self._has_node_failed:
                     forced_exit_status = self._controller.shutdown.exitcode
-        except WorkerStuck as error:  # WorkerStuck restarts the program, which must not happen after a stop signal.
+        except WorkerStuck as error:
+            # The base class catches WorkerStuck and restarts the program. After a stop signal, it must exit instead.
             if stop_handlers.is_requested:
                 raise OrbitError(str(error)) from None
             raise
         finally:
-            # The exit does not wait for threads and processes that tasks have left. `elapsed()` is now.
+            # Tasks may have left threads and processes running. The deadline for waiting for them is the present.
             abandon_leftovers(at=elapsed(), status=forced_exit_status)
 
     def exit_status(self) -> int:
+        """Return the status that Celery exits with after the signal that has stopped the worker."""
         return self._controller.shutdown.exitcode
 
     @contextmanager
@@ -227,7 +262,7 @@ class _Service(orbit.Command):
 
         The server can have a database of its own, which only it connects to.
         """
-        node = partial(
+        new_node = partial(
             production_node,
             options["backend"],
             self._report,
@@ -235,7 +270,7 @@ class _Service(orbit.Command):
             on_output=self._on_node_output,
         )
         with ExitStack() as stack:
-            self._controller.database_wait.retrying(lambda: stack.enter_context(node()))
+            self._controller.database_wait.retrying(lambda: stack.enter_context(new_node()))
             yield
 
     def _on_node_output(self, line: str) -> None:
@@ -259,20 +294,24 @@ class _Service(orbit.Command):
         return worker.is_running
 
     def _announce_ready(self) -> None:
+        """List the worker where `control.ping()` finds it, and send `worker_ready`."""
         self._controller.presence.begin()
         self._controller.announce_ready()
-        release_connections()
+        release_connections()  # The main thread would otherwise keep the connections that both steps have opened.
 
     def _report(self, message: str) -> None:
+        """Print a progress message, and copy it to the `--logfile`."""
         if self._controller.log_file.path:
             _log.info("%s", message)
         self._print(message)
 
     def _print(self, message: str) -> None:
+        """Print to the original standard output, because Celery may have redirected `sys.stdout` to its log."""
         if not self._controller.quiet:
             print(f"orbit: {message}", file=sys.__stdout__, flush=True)  # noqa: T201 (below Celery's banner)
 
     def _warn(self, message: str) -> None:
+        """Log a warning of the base class, which would write it to standard error."""
         _log.warning("%s", message)
 
 
@@ -312,7 +351,9 @@ def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
             with orbit.command_errors():
                 yield
         except CommandError as error:
-            if log_file.path or sys.stderr is not sys.__stderr__:  # Celery redirects stderr after its log setup.
+            # Celery redirects stderr only after it has set up logging, so a redirection shows that there is a log.
+            is_stderr_redirected = sys.stderr is not sys.__stderr__
+            if log_file.path or is_stderr_redirected:
                 log_file.connect()
                 _log.critical("%s", error)
             click.echo(f"Error: {error}", file=sys.__stderr__)

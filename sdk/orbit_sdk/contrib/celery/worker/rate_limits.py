@@ -1,10 +1,13 @@
 """Enforces Celery's `rate_limit` by spacing the starts of a task evenly, across all workers.
 
-A *start* is a time at which one call of the task may begin, and the *interval* is the time between two starts. Each
-limited task has a `RateLimit` row, whose `next_start` is the first start that no call has taken.
+With the limit "6/m", one call may start every 10 seconds, which is the *interval*. The task's `RateLimit` row has the
+earliest time for the next call, `next_start`. Each call that starts moves that time on by one interval.
 
-A call that comes too early is given a *turn*, a time at which to ask again, and waits in Orbit until then. Turns are
-one interval apart, so that a backlog does not ask all at once. The row's `next_turn` is the next turn to give out.
+A call that comes too early goes back to Orbit with a *turn*: a time at which to ask again. If three calls arrive
+together, the first starts, and the others get turns in 10 and 20 seconds. Turns are one interval apart, so that a
+backlog does not ask all at once. The row's `next_turn` is the next turn to give out.
+
+A turn can prove later than necessary. A background job, `shorten_waits`, then has Orbit wake the calls earlier.
 """
 
 import threading
@@ -36,7 +39,7 @@ ADVANCED_MANY = 100
 
 
 def take_start(task: Task) -> float | None:
-    """Take the task's next start, sleep until then, and return None. If it is too far off, return a turn instead."""
+    """Return None once the calling attempt may start, which can take a short sleep. Otherwise return its turn."""
     interval = _interval(task)
     if not interval:
         return None
@@ -53,7 +56,7 @@ def take_start(task: Task) -> float | None:
             row.update(next_turn=turn + interval)
             return turn
         was_idle = now > limit.next_start + LATE_SECONDS_MAX
-        # If no task has come for its turn, the turns that were given out are no longer in use.
+        # Starts have gone unused, so the calls that were given turns are gone. New turns need not queue behind theirs.
         next_turn = min(limit.next_turn, now) if was_idle else limit.next_turn
         row.update(next_start=start + interval, next_turn=next_turn)
     time.sleep(max(0.0, start - time.time()))
@@ -68,18 +71,19 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
     tasks_by_digest = {reference_of(name): task for name, task in app.tasks.copy().items()}
 
     def check() -> float:
+        """Advance the waiting calls of each limited task, and return the seconds until the next check."""
         since = time.time() - WAIT_SECONDS_MAX
         recent_limits = [
             limit for limit in RateLimit.objects.filter(next_start__gt=since) if limit.pk in tasks_by_digest
         ]
         if not recent_limits and not any(task.rate_limit for task in tasks_by_digest.values()):
             stopping.set()  # There is no limit to watch. The event belongs to this job, so the worker goes on.
-        advanced = [
-            _advance(tasks_by_digest[limit.pk], limit, worker, client)
-            for limit in recent_limits
-            if limit.next_turn > since
-        ]
-        return CATCH_UP_SECONDS if sum(advanced) >= ADVANCED_MANY else CHECK_SECONDS
+        advanced_count = 0
+        for limit in recent_limits:
+            has_given_turns = limit.next_turn > since
+            if has_given_turns:
+                advanced_count += _advance(tasks_by_digest[limit.pk], limit, worker, client)
+        return CATCH_UP_SECONDS if advanced_count >= ADVANCED_MANY else CHECK_SECONDS
 
     poll(stopping, check, "shorten the waits for rate limits", shares_connection=True)
 
@@ -111,7 +115,8 @@ def _interval(task: Task) -> float:
 def _next_start(limit: RateLimit, interval: float, now: float) -> float:
     """Return the earliest time at which the task may start.
 
-    A stored start is ignored if it is further away than an interval and the clock skew. A lower limit must have set it.
+    A stored start is normally at most one interval away. One that is much further is ignored, because it dates from a
+    lower limit. Otherwise, after a change from "1/h" to "10/s", the next call could still wait for an hour.
     """
     is_outdated = not interval or limit.next_start > now + interval + CLOCK_SKEW_SECONDS_MAX
     return now if is_outdated else max(now, limit.next_start)

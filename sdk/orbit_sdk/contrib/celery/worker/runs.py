@@ -1,10 +1,13 @@
 """Calls a task's function with its time limits and Orbit's options, and stores its ending despite short outages.
 
-`execution.py` creates a `Run` for each attempt. Its base class, in `tracing.py`, decides what the ending is and when to
-store it.
+`execution.py` creates a `Run` for each attempt, and calls `to_end`. The base class `Trace` then runs Celery's *tracer*,
+the wrapper that calls a task's hooks and stores its result. Along the way, `Trace` calls three methods of `Run`:
 
-The *tracer* is Celery's wrapper around a task's function, and the *ending* is the state and outcome in which a run
-leaves its delivery. The *follower* is a background job that tells Celery about endings that no attempt has stored.
+- `_store_progress`, when the tracer wants to store the state STARTED or RETRY.
+- `_result_of`, to call the task's function.
+- `_write`, to commit the *ending*: the state and outcome in which the run leaves its delivery.
+
+If the ending cannot be stored, a background job, the *follower* (`follower.py`), tells Celery later.
 """
 
 import time
@@ -65,9 +68,10 @@ class Run(Trace):
         finally:
             close_caches()
         late_endings.alert_follower(self._ctx)  # If the lease was lost, only the follower can report the ending.
-        # `_own`, a list of the base class, has the task's unsent retry or replacement messages. MOVED means a retry in
-        # another queue or broker.
-        if not self.is_committed and (self._own or ending.state is State.MOVED):
+        # The base class collects in `_own` the messages from `retry()` and `replace()`. MOVED means a retry in another
+        # queue or broker.
+        has_retry_or_replacement = bool(self._own) or ending.state is State.MOVED
+        if has_retry_or_replacement and not self.is_committed:
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending
 
@@ -86,6 +90,7 @@ class Run(Trace):
         """Call the function under its time limits. Turn an error that Orbit's policy will retry into PolicyRetry."""
         task = self._request.task
         # After a hard timeout, Celery delivers an `acks_late` task again, unless the task acknowledges its timeouts.
+        # Orbit then makes the timeout retryable, as it does for a task with a safe retry policy.
         acknowledges_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
         retries_timeout = self._retries_failures or bool(task.acks_late and not acknowledges_timeout)
         call_with_limits = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
@@ -107,7 +112,9 @@ class Run(Trace):
 
         If an earlier attempt has committed, the function is not called, and the value is restored from that record.
         """
-        returned: list[tuple[Any, object]] = []  # Orbit's copy and the original of each value that a call returns
+        # The record stores a JSON copy of the value, but Celery should get the original object where possible. This
+        # list has a (copy, original) pair for each call that has returned. The transaction may be tried more than once.
+        returned: list[tuple[Any, object]] = []
 
         def call() -> object:
             try:
@@ -122,9 +129,8 @@ class Run(Trace):
             return result
 
         may_repeat = partial(may_repeat_atomic, self._ctx, self._options)
-        # `run_atomic_task` returns the recorded result. It is encoded and decoded to get plain JSON values for
-        # comparison.
-        committed = decode(encode_text(run_atomic_task(self._ctx, database, call, may_repeat=may_repeat)))
+        recorded = run_atomic_task(self._ctx, database, call, may_repeat=may_repeat)
+        committed = decode(encode_text(recorded))  # as plain JSON values, which can be compared with the copies
         for result, value in returned:
             if result == committed:  # This attempt has committed, so the original object is still at hand.
                 return value
@@ -155,17 +161,17 @@ class Run(Trace):
             reset_connections()  # The task has left a transaction open, which would swallow the commit.
         ended_at = time.monotonic()
         for pause in COMMIT_PAUSES:
-            if pause:
+            is_later_try = pause > 0  # Only the first try has no pause.
+            if is_later_try:
                 time.sleep(pause)
-                # Orbit never repeats an attempt that may outlive its lease, so the ending of such an attempt is worth a
-                # long wait for the database.
+                # During a long outage the lease expires. A task that may outlive its lease is not run again, and only
+                # this process knows its ending. That ending is therefore worth a long wait for the database.
                 if late_endings.outlives_lease(self._request.task, self._ctx):
                     late_endings.wait_out_outage(ended_at)
             try:
                 if commit.write():
                     return True
                 # The row has changed. An earlier try may have done that, by committing although it raised an error.
-                is_later_try = bool(pause)  # Only the first try has no pause.
                 with own_statements():
                     return is_later_try and deliveries.has_ended_as(self._delivery, commit.ending)
             except CANNOT_BE_STORED:

@@ -1,12 +1,16 @@
 """Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision.
 
-The follower (`follower.py`) runs a `Settlement` for each `Delivery` that is due for a check. Orbit's final state wins
-over what Celery was told. Only for an UNKNOWN task does the delivery decide, if the lost attempt has stored its ending
-there.
+In those cases, no attempt has stored the final result. The follower (`follower.py`) runs a `Settlement` for each
+`Delivery` that is due for a check. The settlement looks up the delivery's task, and acts on what it finds:
 
-The two sides have separate states: `TaskState` is that of Orbit's task, `State` that of the delivery, and `states` has
-Celery's names. An *ending* is a delivery's state and outcome. `requests.revoke` and `requests.fail` end the delivery,
-store Celery's result and call the hooks, unless the row has changed meanwhile.
+- The call has not left the outbox. If it was canceled or refused there, Celery is told so.
+- The task was replayed. The delivery is reopened for the replay.
+- The task is UNKNOWN. If the lost attempt has stored in the delivery how it ended, Orbit is told so.
+- The task has ended. Orbit's final state wins, and replaces whatever Celery was told before.
+
+`TaskState` is the state of Orbit's task, `State` is that of the delivery, and `states` has Celery's names.
+`requests.revoke` and `requests.fail` end the delivery, store Celery's result and call the hooks. They do nothing if
+the row has changed meanwhile.
 """
 
 import enum
@@ -84,7 +88,8 @@ class Settlement:
         next_check = self._compare()
         # For a finished delivery, ROUTINE means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
-        if (next_check is NextCheck.AFTER_RETENTION or has_lost_task) and erasure.holds_secrets(delivery):
+        is_finished = next_check is NextCheck.AFTER_RETENTION or has_lost_task
+        if is_finished and erasure.holds_secrets(delivery):
             return NextCheck.UNTIL_ERASED if erasure.may_run_again(self._client, delivery) else NextCheck.NEVER
         return next_check
 
@@ -96,14 +101,15 @@ class Settlement:
             return self._settle_unsent(entry)
         # A restore can give the task a new ID, but its reference stays.
         task = self._find(delivery.task_id) or self._find(delivery.reference)
-        # If the task that was found names the delivery's task as its replay, that replay has been pruned, and the
-        # reference has led to the original. The delivery then has no task either.
+        # The second case: task A was replayed as B, the delivery has moved to B, and B has been pruned. The reference
+        # then finds A, whose old outcome must not be told to Celery.
         if task is None or task.replayed_as == delivery.task_id:
-            return NextCheck.NEVER if time.time() > delivery.starts_at + ORPHAN_SECONDS else NextCheck.ROUTINE
+            is_old_orphan = time.time() > delivery.starts_at + ORPHAN_SECONDS
+            return NextCheck.NEVER if is_old_orphan else NextCheck.ROUTINE
         if not delivery.task_id and not delivery.has_ended:
-            # `link` stores the task's ID. An event that came before that did not find the delivery, so the task is read
-            # again. If the row has changed, `link` returns False.
-            return self._compare() if deliveries.link(delivery, task.task_id) else NextCheck.SOON
+            is_linked = deliveries.link(delivery, task.task_id)  # It stores the task's ID, unless the row has changed.
+            # The task may have ended just now, when its event could not yet find the delivery by ID. So read it again.
+            return self._compare() if is_linked else NextCheck.SOON
         current_id = task.replayed_as or task.task_id
         if current_id != delivery.task_id:  # The task has been replayed, so the delivery moves to the replay.
             requests.reopen(self._celery_task(task.handler), task.payload, delivery, current_id)
@@ -118,9 +124,12 @@ class Settlement:
             return self._settle_ended(task)
 
     def run_canceled(self, task_id: str, request: Request) -> None:
-        """Settle a waiting delivery without asking Orbit, whose feed has said that its task is canceled."""
+        """End a waiting delivery as REVOKED without asking Orbit. `mass_cancels.py` knows its task to be canceled."""
         delivery = self._delivery
-        if delivery.task_id == task_id or (not delivery.task_id and deliveries.link(delivery, task_id)):
+        is_linked = delivery.task_id == task_id
+        if not is_linked and not delivery.task_id:
+            is_linked = deliveries.link(delivery, task_id)
+        if is_linked:
             requests.revoke(request, delivery, "revoked")
 
     def request_in(self, submission: dict[str, Any]) -> Request:
@@ -168,12 +177,14 @@ class Settlement:
                 decide(Decision.SUCCEEDED, result=ending.outcome)
             elif ending.state is State.FAILURE:
                 decide(Decision.FAILED, error=ending.outcome)
-            # The latest attempt has stored a wait, a revoke or a move, which only another attempt can report.
+            # What remains is a wait, a revoke or a retry in another queue. Orbit has no decision for those, so the task
+            # gets another attempt, which continues from the delivery. That is safe only if the stored ending is the
+            # latest attempt's: a later attempt might have run the function without leaving a trace.
             elif delivery.attempt == task.attempts and not _is_restored(task):
                 # The decision RETRY withdraws a request to cancel, so the delivery is revoked first.
                 if ending.state is State.WAITING and task.cancel_requested:
                     requests.revoke(self._request(task.handler, task.payload), delivery, "revoked")
-                decide(Decision.RETRY)  # The next attempt continues from the delivery.
+                decide(Decision.RETRY)
         except (Conflict, PermissionDenied) as error:
             _log.warning("Task %s ended as %s, but Orbit did not take that: %s", task.task_id, ending.state, error)
 
@@ -191,7 +202,8 @@ class Settlement:
             deliveries.end(delivery, requests.failure_of(failure))
             return NextCheck.AFTER_RETENTION
         if task.state is TaskState.SUCCEEDED:
-            return NextCheck.NEVER if _KnownSuccess(request, delivery, task.result).tell() else NextCheck.SOON
+            is_stored = _KnownSuccess(request, delivery, task.result).tell()
+            return NextCheck.NEVER if is_stored else NextCheck.SOON
         if task.state is TaskState.FAILED:
             requests.fail(request, delivery, _exception_of(task))
         elif signal := self._terminating_signal(request):
@@ -240,19 +252,24 @@ class _KnownSuccess(Trace):
         return self.is_committed
 
     def _result_of(self, function: Callable[[], object]) -> object:
+        """Return Orbit's result. `Trace` calls this where the tracer would call the task's function."""
         return results.restored(self._request, self._result)
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        # Only the commit checks that the delivery is unchanged. STARTED would be stored before that check, so it could
-        # overwrite the result of a late attempt.
+        """Skip the tracer's write of STARTED.
+
+        That write comes before the commit, which alone checks that the delivery is unchanged. So it could overwrite a
+        result that a late attempt has just stored.
+        """
         if state != states.STARTED:
             store()
 
     def _write(self, commit: Commit) -> bool:
         """Write the commit, and keep any error for `tell` to raise, so that the follower tries again later.
 
-        The task has succeeded, so a FAILURE ending comes from the tracer itself, and counts as such an error. The
-        exception is NOT_KEPT: the result is needed but was replaced with a note, which another try would not change.
+        The task has succeeded. So a FAILURE ending means that the tracer itself has failed, for example in sending a
+        callback, and that is kept as an error too. Only the failure NOT_KEPT is written. It means that Orbit does not
+        have the result, which was too large or could not be serialized, and another try would not change that.
         """
         ending = commit.ending
         try:

@@ -1,8 +1,12 @@
 """Tracks the hooks, signal receivers and errbacks that run after a task's ending, which no time limit stops.
 
-`presence.py` calls `review`, so that `inspect().active()` lists a task with slow hooks, and the log names one that
-overruns its limit. A child process tells its worker about its hooks by sending it a copy of the `_Watch` as the
-attempt's *overseer*: an object that the worker calls several times a second until the attempt ends.
+A hook that hangs occupies a slot although its task has ended, so nothing would show why the worker is busy. `watching`
+records a `_Watch` while hooks run. `presence.py` regularly calls `review`, which finds the slow ones. Their tasks then
+appear in `inspect().active()`, and the log names a task whose hooks overrun its time limit.
+
+`review` runs in the worker's process, but hooks usually run in a child. The child therefore sends the worker a copy of
+its `_Watch` as the attempt's *overseer*: an object that the worker calls several times a second until the attempt ends.
+Those calls keep the copy on the worker's list.
 
 After an upgrade in place, an older worker imports this module to read a spawned child's `_Watch`.
 """

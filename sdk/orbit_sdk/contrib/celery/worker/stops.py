@@ -44,6 +44,7 @@ class Stops:
         return bool(self._received)
 
     def _handle(self, number: int, frame: object) -> None:
+        """Stop cold on SIGQUIT or a second SIGINT, and otherwise warm. REMAP_SIGTERM makes SIGTERM act as SIGQUIT."""
         is_remapped = number == signal.SIGTERM and os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
         is_second_interrupt = number == signal.SIGINT and number in self._received
         is_first = not self.is_requested
@@ -55,7 +56,8 @@ class Stops:
         if number == signal.SIGQUIT or is_remapped or is_second_interrupt:
             self._stop_cold(name)
         elif is_first or self._controller.shutdown.sig == "SIGHUP":  # A later stop signal overrides a restart.
-            self._controller.shutdown = Shutdown(name, "Warm", exitcode=int(number == signal.SIGINT))
+            exitcode = 1 if number == signal.SIGINT else 0
+            self._controller.shutdown = Shutdown(name, "Warm", exitcode=exitcode)
             self._worker.drain()
 
     def _stop_cold(self, name: str) -> None:

@@ -1,16 +1,18 @@
-"""Runs Celery's tracer so that a run's result, its successors and its `Delivery` commit together.
+"""Runs Celery's tracer so that a run's result, the tasks that follow it and its `Delivery` commit together.
 
-The *tracer* is Celery's wrapper around a task's function. It sends the *successors* (a chain's next task and the
-callbacks), and only then stores the result. Here the successors are deferred until the tracer calls the result backend,
-and are written in one transaction with that call. The same goes for the task's *own* messages: its retry, or the tasks
-that replace it.
+The *tracer* is Celery's wrapper around a task's function. It calls the function, sends the *successors* (a chain's next
+task and the callbacks), stores the result, and calls the hooks. A crash between those steps could send a successor
+twice, or leave a task without its result. `Trace` therefore intercepts the steps:
 
-The hooks and signals of the ending follow the commit. The exception is a run for which the tracer stores no outcome, as
-after `Ignore`: it is committed when the tracer has returned.
+1. It defers the successors. It also defers the task's *own* messages, which are those from `retry()` and `replace()`.
+2. It catches the tracer's call of the result backend, such as `mark_as_done`. That call shows the *ending*: the state
+   and outcome in which the run leaves its delivery. The call is kept as the function `store`.
+3. It writes the ending, the deferred messages and `store` in one transaction (`commits.py`).
+4. It lets the tracer go on to the hooks and signals, but only if that transaction has committed.
 
-An *ending* is the state and outcome in which a run leaves its delivery. `states` has Celery's states, and `State` the
-delivery's. `State` also has WAITING (for a retry) and MOVED (the retry went to another queue or broker). An argument
-`store` is the intercepted call of the result backend, which the commit makes later.
+Sometimes the tracer stores nothing, as after `Ignore`. The ending is then committed once the tracer has returned.
+
+`states` has Celery's states, and `State` has those of a delivery.
 """
 
 import abc
@@ -77,14 +79,15 @@ class Trace(abc.ABC):
         self._ending: Ending | None = None
         self._own: list[Outgoing] = []  # retries and replacements
         self._successors: list[Outgoing] = []
-        self._chords: list[Callable[[], object]] = []  # calls that create the counters of successors
+        # For each chord among the successors, the call that makes the result backend begin to count its members.
+        self._chords: list[Callable[[], object]] = []
         self._started_at = time.time()
         self._hook_watch = ExitStack()  # While it is open, hooks that are slow are reported.
 
     def run(self, *, is_start: bool = True) -> Ending:
         """Run the tracer and return the ending. `is_committed` then says whether that was stored.
 
-        Only with `is_start` is the hook `before_start` called, which could refuse a task whose result is already known.
+        `is_start=False` skips the task's hook `before_start`, which could refuse a task whose result is already known.
         """
         methods = {name: partial(self._intercept_ending, state) for name, state in _BACKEND_METHODS.items()}
         # While `backend_calls` is entered, each of these methods of the result backend is replaced by the given
@@ -151,7 +154,8 @@ class Trace(abc.ABC):
     def _defer_message(self, outgoing: Outgoing) -> bool:
         """Keep a successor or one of the task's own messages for the commit. Return False for any other message.
 
-        `retry()` and `replace()` raise an exception, which would otherwise roll their message back inside `atomic()`.
+        `retry()` and `replace()` send a message and then raise an exception. If the task calls them inside
+        `transaction.atomic()`, that exception would roll back a message that had been written at once.
         """
         if self._phase is _Phase.RETURNED:
             deferred = self._successors
@@ -159,7 +163,8 @@ class Trace(abc.ABC):
             deferred = self._own
         else:
             return False
-        # The message calls the same task. With a unique key, it could join the task that is ending, and never run.
+        # A message that calls the same task loses its unique key. It could otherwise join the task that is now ending,
+        # and so never run.
         if outgoing.task.handler == self._request.type:
             outgoing = replace(outgoing, task=replace(outgoing.task, unique_key=None))
         deferred.append(outgoing)
@@ -197,28 +202,32 @@ class Trace(abc.ABC):
 
         Calls by the task's function, by the commit itself or about another task pass through.
         """
-        # The first two arguments are the task's ID, and its value or exception.
         store = partial(method, *args, **kwargs)
-        if self._phase in (_Phase.FUNCTION, _Phase.COMMITTING) or len(args) < 2 or args[0] != self._request.id:
+        if self._phase in (_Phase.FUNCTION, _Phase.COMMITTING):
             return store()
+        # The tracer passes two positional arguments: the task's ID, and its value or exception.
+        if len(args) < 2 or args[0] != self._request.id:
+            return store()
+        value_or_error = args[1]
         if self._phase is _Phase.COMMITTED:  # A hook has failed, which cannot change the outcome any more.
             return None
         if state == states.SUCCESS:
-            self._end(Ending(State.SUCCESS, results.stored(self._request, args[1])), store)
+            self._end(Ending(State.SUCCESS, results.stored(self._request, value_or_error)), store)
         elif state == states.FAILURE:
-            self._end(requests.failure_of(args[1]), store)
+            self._end(requests.failure_of(value_or_error), store)
         else:
-            self._end_with_retry(sys.exception(), store)
+            self._end_with_retry(sys.exception(), store)  # The tracer is handling the task's Retry.
         return None
 
     def _end_without_backend(self, state: str | None, error: Exception) -> None:
         """Commit the ending of a run for which the tracer has returned without storing an outcome."""
         if state == states.RETRY:  # The task ignores its result.
-            self._end_with_retry(error, lambda: None)
-        elif state in (states.IGNORED, None):  # None is due to worker_deduplicate_successful_tasks.
-            self._end(Ending(State.IGNORED, results.IGNORED), lambda: None)
+            self._end_with_retry(error, _store_nothing)
+        elif state in (states.IGNORED, None):
+            # None means that the tracer has skipped the task, because of `worker_deduplicate_successful_tasks`.
+            self._end(Ending(State.IGNORED, results.IGNORED), _store_nothing)
         elif isinstance(error, Reject) and error.requeue and self._request.task.acks_late:
-            self._end(Ending(State.WAITING, REQUEUED_OUTCOME, due_at=time.time()), lambda: None)
+            self._end(Ending(State.WAITING, REQUEUED_OUTCOME, due_at=time.time()), _store_nothing)
         else:
             self._fail(error)
 
@@ -228,10 +237,10 @@ class Trace(abc.ABC):
         For a retry in the same queue, the same task of Orbit waits and runs again, so the retry cannot start before
         this attempt has ended.
         """
-        sent = self._last_retry()
-        # A retry of `chord_unlock` without an exception only waits for the chord's members, so it has no cause to
-        # record.
-        if self._request.type != CHORD_UNLOCK or retry.exc is not None:
+        sent = self._last_retry()  # None if the task has sent no retry through Orbit
+        # `chord_unlock` retries itself until its chord's members have ended. That is no failure to record.
+        is_chord_poll = self._request.type == CHORD_UNLOCK and retry.exc is None
+        if not is_chord_poll:
             self.retry_of = _cause_of(retry)
         if isinstance(retry, PolicyRetry):
             self._end(replace(requests.failure_of(retry.exc), state=State.WAITING), store)
@@ -276,12 +285,17 @@ class Trace(abc.ABC):
         self._phase = _Phase.COMMITTED
 
 
+def _store_nothing() -> None:
+    """Take the place of `store` for an ending that leaves Celery's result as it is."""
+
+
 def _cause_of(retry: Retry) -> Fail:
     """Return as a Fail the exception that the task has passed to `retry()`, or else the one that it was handling."""
     cause = retry.exc if isinstance(retry.exc, BaseException) else retry
-    if retry.__context__ is not None and isinstance(cause, Retry | UnpickleableExceptionWrapper):
+    is_stand_in = isinstance(cause, Retry | UnpickleableExceptionWrapper)  # Neither is the task's original exception.
+    if is_stand_in and retry.__context__ is not None:
         cause = retry.__context__
     failure = requests.failure_of(cause).outcome
-    if cause.__traceback__ is None:  # It was never raised.
+    if cause.__traceback__ is None:  # It was never raised, so the traceback of Retry shows where the task was.
         failure["details"] = requests.failure_of(retry).outcome["details"]
     return Fail(**failure)

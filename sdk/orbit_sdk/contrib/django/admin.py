@@ -1,10 +1,14 @@
 """Lists outbox entries and their tasks' states in the project's admin site, and resends refused entries.
 
-To stay fast in a large outbox, the list covers only a *scope*: the entries in one state, those that match an exact
-search, or a range of consecutive ones. Several calls of a `unique` task can *share* one task, which the list notes.
+An entry's own `state` only says whether it was sent. To show what became of its task, `_annotate` asks Orbit about the
+entries of the current page, and stores the answers on those objects, where the methods for the columns read them.
 
-An entry's `state` says whether it was sent. Its `status` has its task's state and attempts, as read from Orbit, and is
-not a field: `_annotate` sets it on the objects of a page. An entry's `request` is its submission, not an HTTP request.
+To stay fast in a large outbox, the list covers only a *scope* (see `site/outbox_list.py`): the entries in one state,
+those that match an exact search, or a range of consecutive ones.
+
+Entries cannot be edited. The button of the change form resends the entry instead.
+
+The field `request` of an entry is its submission, and not an HTTP request.
 """
 
 from collections.abc import Iterable, Iterator
@@ -106,7 +110,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     change_list_template = "orbit_outbox/change_list.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[OutboxEntry]:
-        """Read from the primary, because `send_again` writes to the database that an entry came from."""
+        """Return the entries, without those that have secret arguments if the URL filters by the field `request`."""
+        # Read from the primary, because `send_again` writes to the database that an entry came from.
         entries: QuerySet[OutboxEntry] = super().get_queryset(request).using(outbox.database())
         # A lookup such as `?request__contains=` would reveal sensitive arguments piece by piece.
         if any(name.partition("__")[0] == "request" for name in request.GET):
@@ -166,9 +171,10 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     def _count_unique_calls(
         self, request: HttpRequest, entries: list[OutboxEntry], scope: outbox_list.Scope | None
     ) -> None:
-        """Set `calls` and `may_have_more_calls` on each entry: how many entries have the same task.
+        """Set `calls` on each entry to the number of entries that have the same task.
 
-        `task_id` has no index, so only a part of a large outbox is counted.
+        Several calls of a `unique` task can share one task. `task_id` has no index, so only a part of a large outbox is
+        counted, and `may_have_more_calls` then says that the number may be too low.
         """
         if not entries:
             return
@@ -177,7 +183,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         calls = dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
         # If the list shows one state, `nearby` selects that whole state. Every entry with a task is SENT, so the count
         # then misses none.
-        is_complete = not nearby or (scope is not None and scope.kind is outbox_list.Kind.STATE)
+        covers_whole_state = scope is not None and scope.kind is outbox_list.Kind.STATE
+        is_complete = not nearby or covers_whole_state
         for entry in entries:
             vars(entry).update(calls=calls.get(entry.task_id, 1), may_have_more_calls=not is_complete)
 
@@ -266,6 +273,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         """Saves nothing. Submitting the form resends the entry in `response_change`."""
 
     def log_change(self, request: HttpRequest, obj: OutboxEntry, message: Any) -> Any:
+        """Record the resend in the entry's history, where Django would say that no fields have changed."""
         return super().log_change(request, obj, gettext("Queued for resending."))
 
     def response_change(self, request: HttpRequest, obj: OutboxEntry) -> HttpResponse:

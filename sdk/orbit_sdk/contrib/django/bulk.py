@@ -1,8 +1,11 @@
 """Enqueues many calls of one Django task, for `OrbitBackend.enqueue_many`. `enqueueing.py` handles a single call.
 
-An idempotency key can be repeated only for the same call. Yet two submissions of one call may differ, for example in
-the priority level: these are the call's *forms*. A deploy between the two may also have renamed the task or changed its
-options. The task's *definition* lists its former names and the options that the call has set itself, which must match.
+Each call is checked and gets its key and its result object (`_prepare`). All calls are then written to the outbox at
+once or, if the backend does not use the outbox, submitted in batches. Finally the results are filled in.
+
+A call that repeats an idempotency key gets the earlier call's result if it is the same call, and an error otherwise.
+Two differences are tolerated (see `defining/submissions.py`). The call may be encoded in another of its *forms*, for
+example with another priority level. And a deploy may have changed the task's *definition*: its name or its options.
 """
 
 from collections.abc import Mapping, Sequence
@@ -70,24 +73,25 @@ class _ManyCalls:
         check_submission(template)  # It raises ConfigError if Orbit would refuse the task.
         priority = outbox.sending_priority(template)
         grouping_columns = keys_of(template)  # by which the relay groups entries
-        # If only the payloads differ, the rest of the request is encoded once.
-        encode = None if self._options.depends_on_arguments else batches.request_encoder(template)
+        # Unless an option depends on the arguments, the calls differ only in their payloads. The rest of the request is
+        # then encoded once.
+        encode_with_payload = None if self._options.depends_on_arguments else batches.request_encoder(template)
 
         def new_entry(args: Sequence[Any], kwargs: Mapping[str, Any]) -> batches.NewEntry:
             key, is_key_generated, call = self._prepare(args, kwargs, has_reference=True)
-            if encode:
+            if encode_with_payload is not None:
                 payload = encoded(self._task, call).as_payload()
-                return batches.NewEntry(key, is_key_generated, encode(payload), priority, grouping_columns)
+                return batches.NewEntry(key, is_key_generated, encode_with_payload(payload), priority, grouping_columns)
             submission = self._submission(call)
-            return batches.NewEntry(
-                key, is_key_generated, outbox.encode_request(submission), priority, keys_of(submission)
-            )
-
-        # `add_many` calls this if a key is in use. `entries` is assigned below.
-        def other_forms(index: int) -> list[SubmitTask]:
-            return submissions.other_forms(entries[index].key, outbox.decode_request(entries[index].request))
+            request = outbox.encode_request(submission)
+            return batches.NewEntry(key, is_key_generated, request, priority, keys_of(submission))
 
         entries = for_each_call(calls, new_entry)
+
+        def other_forms(index: int) -> list[SubmitTask]:
+            """Return the other forms of one call. `add_many` asks for them if the call's key is in use."""
+            return submissions.other_forms(entries[index].key, outbox.decode_request(entries[index].request))
+
         written = batches.add_many(entries, other_forms, self._definition, backend=self._backend.alias)
         # `earlier` is the stored entry that already had the call's key, or None.
         for result, entry, earlier in zip(self._results, entries, written.earlier, strict=True):
@@ -112,6 +116,7 @@ class _ManyCalls:
             return BatchItem(key, self._submission(call))
 
         def submit_one(item: BatchItem) -> Accepted:
+            """Submit one call alone. `submit_many` falls back on this for each item that a batch has not accepted."""
             try:
                 return client.submit_task_until_known(item.key, item.task, deadline=seconds)
             except IdempotencyConflict:
@@ -123,7 +128,6 @@ class _ManyCalls:
                 return earlier_task
 
         items = for_each_call(calls, new_item)
-        # `submit_one` gets the items that a batch has not accepted.
         receipts = submit_many(client, items, submit_one, seconds=seconds)
         for result, item, accepted in zip(self._results, items, receipts, strict=True):
             building.set_tags(result, item.task.tags)
@@ -150,7 +154,7 @@ class _ManyCalls:
         return key, given_key is None, Call(result.args, result.kwargs, self._task.priority, reference)
 
     def _template(self) -> SubmitTask:
-        """Return the submission without what depends on a call's arguments."""
+        """Return what the submissions of all calls share: no arguments, and no options that are derived from them."""
         options = self._options
         if options.depends_on_arguments:
             options = options.without(_FROM_ARGUMENTS & {field.name for field in fields(options)})

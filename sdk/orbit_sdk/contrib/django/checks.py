@@ -4,12 +4,13 @@
 outbox has none. A project can have both Django tasks (`project.tasks`) and the tasks of an SDK `App` (`project.apps`),
 so several checks cover both kinds.
 
-A *follower* is the task that `on_failure` or `on_settled` names. A code in a comment, such as W010, is the ID of
-another check, which reports the problem that is skipped there.
+The functions with `@register` are the checks that Django runs. The first, `check_tasks`, calls the private ones for
+each backend. A mistake is reported only once, so a check may skip an error, and name the check that reports it, such as
+W010. A variable `follower` is the follow-up task that `on_failure` or `on_settled` names.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -282,19 +283,15 @@ def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report each `Schedule` that cannot be converted to a plan, by trying to convert it."""
-    # Each builder has a schedule's name, and a function that converts it. The first list is for Django tasks, with an
-    # unknown policy (None), and the second for App tasks.
-    builders = [
-        (f"{path}:{schedule.name}", partial(project.backend.plan_of, task, schedule, None))
-        for path, task in project.tasks.items()
-        for schedule in options_of(task, project.backend).named_schedules
-    ]
-    builders += [
-        (f"{task.name}:{schedule.name}", partial(plan_of, task, schedule, task.names, "UTC"))
-        for app in project.apps
-        for task in app.tasks.values()
-        for schedule in task.options.named_schedules
-    ]
+    builders: list[tuple[str, Callable[[], object]]] = []  # each schedule's name, and the call that converts it
+    for path, task in project.tasks.items():
+        for schedule in options_of(task, project.backend).named_schedules:
+            builders.append((f"{path}:{schedule.name}", partial(project.backend.plan_of, task, schedule, policy=None)))
+    for app in project.apps:
+        for app_task in app.tasks.values():
+            for schedule in app_task.options.named_schedules:
+                name = f"{app_task.name}:{schedule.name}"
+                builders.append((name, partial(plan_of, app_task, schedule, app_task.names, "UTC")))
     for name, build in builders:
         try:
             build()

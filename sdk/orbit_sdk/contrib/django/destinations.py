@@ -4,10 +4,10 @@ Each entry has a *destination*, which names the alias whose relay sends it. The 
 OrbitBackend if "default" is another kind of backend. Aliases whose OPTIONS name the same connection have the same
 destination.
 
-This module also gives the layers below `backend.py` their access to the project's backends.
-
-A namespace's *policy*, AGED or STRICT, says how it treats priorities. `policy_of` prefers the POLICY option to the
-credentials, `main_policy` prefers the credentials, and `policy_in_settings` reads only the option.
+The layers below `backend.py` may not import it, so this module also gives them the project's backends, as
+`SendsToOrbit`. From a backend they learn its namespace's *policy*, AGED or STRICT, which decides how priorities work.
+The policy can come from the POLICY option or from the credentials. `policy_of` prefers the option, `main_policy`
+prefers the credentials, and `policy_in_settings` reads only the option.
 """
 
 from abc import ABC, abstractmethod

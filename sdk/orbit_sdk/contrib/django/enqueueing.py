@@ -3,9 +3,9 @@
 The call is written to the outbox or, if the backend does not use the outbox, submitted to Orbit at once. Either way it
 has an idempotency key: the one from the task's `key` option, or a generated one.
 
-An idempotency key can be repeated only for the same call. Yet two submissions of one call may differ, for example in
-the priority level: these are the call's *forms*. A deploy between the two may also have renamed the task or changed its
-options. The task's *definition* lists its former names and the options that the call has set itself, which must match.
+A call that repeats an idempotency key gets the earlier call's result if it is the same call, and an error otherwise.
+Two differences are tolerated (see `defining/submissions.py`). The call may be encoded in another of its *forms*, for
+example with another priority level. And a deploy may have changed the task's *definition*: its name or its options.
 """
 
 from collections.abc import Mapping, Sequence

@@ -43,6 +43,7 @@ CLOCK_SKEW_SECONDS = 1.0  # A renewal that is further in the future came from an
 NO_TABLE_SECONDS = 30.0  # between attempts while the table is missing, because the database logs each failure
 RECREATE_SECONDS = 600.0  # If a row vanishes, a dump may be loading, and a new row would collide with the dump's.
 FORGET_AFTER = timedelta(days=30)
+_NOBODY = ""  # the holder of a free lease
 _NOW = {  # the same clocks as `Now()`
     "postgresql": "STATEMENT_TIMESTAMP()",
     "mysql": "CURRENT_TIMESTAMP(6)",
@@ -53,7 +54,7 @@ _NOW = {  # the same clocks as `Now()`
 class _Row(NamedTuple):
     """The lease as it was last read or written, with the seconds since its renewal and since an announcement."""
 
-    holder: str = ""  # "" is nobody. So `_Row()` is a free lease, which also stands for one that is unknown.
+    holder: str = _NOBODY  # So `_Row()` is a free lease, which also stands for one that is unknown.
     age: float = math.inf
     wanted_age: float = math.inf
 
@@ -97,7 +98,7 @@ class Lease:
     @property
     def is_standby(self) -> bool:
         """Whether another process holds the lease."""
-        return self._row.holder not in ("", self._name) and self._row.age < self._term
+        return self._row.holder not in (_NOBODY, self._name) and self._row.age < self._term
 
     @property
     def is_shared(self) -> bool:
@@ -106,7 +107,7 @@ class Lease:
 
     @property
     def is_on_this_machine(self) -> bool:
-        """Whether the holder runs on this machine."""
+        """Whether the holder runs on this machine. A standby relay then leaves the machine's wake-ups to it."""
         return self._row.holder.startswith(self._machine)
 
     @property
@@ -114,9 +115,10 @@ class Lease:
         return max(0.0, self._due_at - time.monotonic())
 
     def refresh(self, *, at_once: bool = False) -> None:
-        """Read the lease, and take or renew it, if that is due."""
+        """Read the lease, and take or renew it, if that is due. `at_once` does so even if it is not due."""
         now = time.monotonic()
-        if now < self._retry_at or (now < self._due_at and not at_once):
+        is_due = at_once or now >= self._due_at
+        if now < self._retry_at or not is_due:
             return
         try:
             self._read()
@@ -156,7 +158,7 @@ class Lease:
             return
         try:
             with own_statements():
-                self._pass_to("")
+                self._pass_to(_NOBODY)
         except DatabaseError as error:
             self._do_without(error)
         release_pooled_connections()
@@ -175,7 +177,7 @@ class Lease:
         if row is None:
             self._row = _Row()
             return
-        self._create_at = time.monotonic() + RECREATE_SECONDS
+        self._create_at = time.monotonic() + RECREATE_SECONDS  # If the row vanishes, it is not recreated at once.
         self._row = row
 
     def _delete_unused_rows(self) -> None:
@@ -199,22 +201,23 @@ class Lease:
         holder, renewed_at, wanted_at, now = rows[0]
         if isinstance(now, str):  # SQLite returns text.
             now = datetime.fromisoformat(now)
+        # On SQLite, the latest renewal or announcement may be in a file instead. The more recent one counts.
         age = min(_age(renewed_at, now), self._heartbeat_file("renewed").age())
         wanted_age = min(_age(wanted_at, now), self._heartbeat_file("wanted").age())
-        return _Row(holder or "", age, wanted_age)
+        return _Row(holder or _NOBODY, age, wanted_age)
 
     def _write(self) -> bool:
         """Give up, renew or take the lease, or announce a standby. Return False if another process changed it first."""
         row = self._row
         has_failed_recently = time.monotonic() - self._failed_at < TERM_SECONDS
-        if self._has_failed or has_failed_recently or self._is_draining():
-            if self.is_held:
-                return self._pass_to("")
-        elif self.is_held:
+        may_hold = not (self._has_failed or has_failed_recently or self._is_draining())
+        if self.is_held:
+            if not may_hold:
+                return self._pass_to(_NOBODY)
             is_due = row.age >= RENEW_TERMS * self._term
             if is_due and self.is_shared:  # A process that is alone writes nothing.
                 return self._renew()
-        elif not self.is_standby:
+        elif may_hold and not self.is_standby:  # The lease is free, or its term has ended.
             return self._pass_to(self._name)
         if self.is_standby and row.wanted_age >= ANNOUNCE_TERMS * self._term:
             self._announce_standby()
@@ -234,10 +237,12 @@ class Lease:
         return HeartbeatFile(self._rows.db, f"lease {self._job} {event}")
 
     def _pass_to(self, holder: str) -> bool:
-        """Set the holder, unless it has changed since the last read, and return whether that worked. "" is nobody."""
+        """Set the holder, unless it has changed since the last read, and return whether that worked."""
         row = self._row
         unchanged = self._rows.filter(job=self._job, holder=row.holder)
-        displaces = row.holder not in ("", self._name)  # The former holder may be alive, and is then a standby.
+        # A holder that is alone does not renew, so a displaced one may well be alive. It is announced as a standby,
+        # so that the new holder renews from the start.
+        displaces = row.holder not in (_NOBODY, self._name)
         announcement = {"wanted_at": Now()} if displaces else {}
         has_won = bool(unchanged.update(holder=holder, renewed_at=Now(), **announcement))
         if has_won:
@@ -260,7 +265,8 @@ class Lease:
 def job_name(kind: str, credentials: Credentials, abilities: Iterable[str]) -> str:
     """Return the name of a job's lease, which has a digest of the credential and of `abilities`, such as task names.
 
-    Processes share a job only if they see the same tasks, and their code can do the same with them.
+    Processes compete for one lease only if either could do the other's work. With another credential, a process may
+    see other tasks. With other abilities, as in the middle of a deploy, it may be unable to handle some of them.
     """
     parts = [credentials.credential_id or credentials.token, *sorted(abilities)]
     digest = hashlib.sha256("\n".join(parts).encode()).hexdigest()

@@ -4,9 +4,12 @@ A crash just after the commit would lose the callbacks, and a retry would not re
 done. So a callback that only writes to the outbox runs *early*: before the commit, as part of the transaction. All
 others run *late*, after the commit, because a rollback would not undo their effects.
 
-The callbacks must still take effect in the order of their registration. If an early callback follows a late one, its
-outbox rows are *postponed*: dated in the future, so that no relay sends them. They are *released*, or made due, once
-the late one has run. `Holds` does both.
+The callbacks must still take effect in the order of their registration. Suppose that the first clears a cache, and the
+second enqueues a task that reads it. The second runs early, but its task must not start before the first has run. So
+its outbox rows are *postponed*: dated in the future, so that no relay sends them. They are *released*, or made due,
+once the late callback has run. `Holds` does both.
+
+The second half of the file decides whether a callback only writes to the outbox, without running it.
 """
 
 from collections.abc import Callable
@@ -74,8 +77,8 @@ class Callbacks:
                 can_run_early = has_outbox and _only_uses_outbox(callback)
                 if not can_run_early:
                     self._after_commit.append(partial(self._call_late, callback))
-                    if not follows_late_callback:
-                        follows_late_callback = getattr(callback, "__module__", None) not in _OWN_MODULES
+                    if not follows_late_callback and not _is_orbits_bookkeeping(callback):
+                        follows_late_callback = True
                 # A TestCase runs no commit hooks, so postponed rows might never be released there.
                 elif follows_late_callback and runs_commit_hooks(connection):
                     # `add` runs the callback now, and postpones the rows that it writes.
@@ -132,8 +135,16 @@ def sends_through_outbox(task: Any) -> bool:
     return False
 
 
+def _is_orbits_bookkeeping(callback: Callback) -> bool:
+    return getattr(callback, "__module__", None) in _OWN_MODULES
+
+
 def _only_uses_outbox(callback: Callback) -> bool:
-    """Whether the callback certainly has no effect but to write to the outbox. If that is unknown, it is False."""
+    """Whether the callback certainly has no effect but to write to the outbox. If that is unknown, it is False.
+
+    `partial(send.enqueue, 1)` and `lambda: send.using(priority=1).enqueue(str(id))` qualify. `lambda: notify()` does
+    not, whatever `notify` does, because calls are not followed into other functions.
+    """
     if _is_outbox_method(_without_arguments(callback)):
         return True
     # `calls_in` lists the calls in the callback's bytecode, or returns None if it cannot tell. A call's `callee` may be
@@ -177,7 +188,10 @@ def _is_outbox_method(callee: object) -> bool:
 
 
 def _is_outbox_task(found: Any) -> bool:
-    """Whether this is a Django task that is enqueued through the outbox, or a call of `using()` that returns one."""
+    """Whether this is a Django task that is enqueued through the outbox, or a call of `using()` that returns one.
+
+    `found` is an object or, if it comes from bytecode, a `Call` that has not been made.
+    """
     if type(found) is Call:
         if type(found.callee) is not Attribute or found.callee.name != "using":
             return False

@@ -47,7 +47,14 @@ class Call(NamedTuple):
 
 
 def calls_in(callback: Callable[..., object]) -> list[Call] | None:
-    """Return every call that `callback()` makes itself, or None if that is unknown."""
+    """Return every call that `callback()` makes itself, or None if that is unknown.
+
+    For `lambda: send.enqueue(order.id)`, the loop pushes the task `send`, and replaces it with the Attribute
+    `send.enqueue`. It pushes the argument likewise. The call instruction then takes both off the stack, and the result
+    is `[Call(Attribute(send, "enqueue"), keywords=())]`.
+
+    Python's versions differ in how many places an instruction uses, so the loop takes that number from `dis`.
+    """
     function = callback.func if isinstance(callback, partial) else callback
     if isinstance(function, MethodType):
         function = function.__func__
@@ -63,7 +70,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
         growth = dis.stack_effect(instruction.opcode, instruction.arg)  # negative if the stack shrinks
         if name in ("RETURN_VALUE", "RETURN_CONST"):
             has_exception_handlers = bool(function.__code__.co_exceptiontable)
-            return None if has_exception_handlers else calls
+            return None if has_exception_handlers else calls  # An `except` block could make further calls.
         if name.startswith(_LOADS):
             # One instruction can load two variables, or a NULL and a variable.
             loaded = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
@@ -75,22 +82,23 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
             attribute = Attribute(value_of(stack[-1]), instruction.argval)
             stack[-1:] = [attribute] * (growth + 1)  # A method takes two places.
         elif name in _CALLS:
-            # A call pops its operands and pushes one result, so it has `1 - growth` operands.
-            operands = stack[growth - 1 :]
+            operand_count = 1 - growth  # A call replaces its operands with one result.
+            operands = stack[-operand_count:]
             callee = next(operand for operand in operands if operand is not _NULL)
             call = Call(callee, _keywords_of_call(name, stack, announced_keywords))
             calls.append(call)
-            stack[growth - 1 :] = [call]
+            stack[-operand_count:] = [call]
             announced_keywords = ()
         elif name.startswith(_COMPUTING):  # It replaces its operands with one value.
             value = instruction.argval if name == "LOAD_CONST" else UNKNOWN
-            stack[len(stack) + growth - 1 :] = [value]
+            operand_count = 1 - growth
+            stack[len(stack) - operand_count :] = [value]
         elif name == "KW_NAMES":
             announced_keywords = function.__code__.co_consts[instruction.arg or 0]
         elif name in _WITHOUT_VALUE:
             del stack[len(stack) + growth :]
         else:
-            break
+            return None  # The model does not know this instruction.
     return None
 
 

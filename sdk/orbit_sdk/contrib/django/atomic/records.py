@@ -4,10 +4,12 @@ The *completion record* is a row in the project's database that stores the resul
 returns it and does not call the function. Every transaction begins by writing the record, so the attempts and lookups
 of one piece of work run one at a time.
 
-A *lookup* asks whether an interrupted attempt has committed. If it finds no result, it leaves a *fence*: the highest
-fencing token whose attempt must no longer commit. (Each claim of a task gets a higher token.) That makes the answer
-final, even if an old attempt is still alive. The fences are in the record itself, because under REPEATABLE READ only a
-locked row is certain to be current.
+After an attempt was interrupted, Orbit has a worker look up whether it has committed (`settle`). If there is no result,
+the answer is "no". But the attempt may only be stalled, and could still commit after that answer. So the lookup leaves
+a *fence* in the record: the attempt's fencing token. An attempt whose token is not above the fence fails before it
+calls the function. (Each claim of a task gets a higher token.)
+
+The fences are in the record itself, because under REPEATABLE READ only a locked row is certain to be current.
 """
 
 import hashlib
@@ -56,6 +58,7 @@ class ProjectRecords:
         return _Completion(work).read_or_fence(last_token).result
 
     async def in_database_thread(self, function: Callable[[], object]) -> object:
+        """Call a blocking function for async code, in the thread in which Django runs that code's queries."""
         return await sync_to_async(function)()
 
 
@@ -98,7 +101,7 @@ class _Completion:
                 open_transaction.close()  # the commit
             except DatabaseError as error:
                 record = self._after_failed_commit(error, token)
-                if record.result is None:
+                if record.result is None:  # The commit has really failed.
                     raise
                 if record.attempt_id != self._ctx.attempt_id:  # Another attempt committed, and runs the callbacks.
                     return record.result
@@ -127,9 +130,10 @@ class _Completion:
         )
         with transaction.atomic(self._alias):
             record = lock_record(self._connection, new)  # It inserts `new` if no record has its key.
-            # Origins that are this far apart mean that the idempotency key was used again for other work, whose record
-            # replaces the old one.
-            if abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS:
+            # Once Orbit has forgotten an idempotency key, a caller can use it for new work, which gets the same record
+            # key. The old result must not count for that work, so a new record replaces it.
+            is_of_other_work = abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS
+            if is_of_other_work:
                 new.save(using=self._alias)
                 record = new
             yield record
@@ -149,8 +153,8 @@ class _Completion:
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error
-            # RecordUnavailable postpones the task. Without a worker that wait is skipped, so the task would be retried
-            # in a tight loop for as long as the error lasts.
+            # RecordUnavailable makes the task wait and run again. A test skips waits, so there the task would be
+            # retried in a tight loop for as long as the error lasts.
             if not _is_in_worker(self._alias):
                 raise
             raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error

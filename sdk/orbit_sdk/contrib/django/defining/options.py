@@ -54,7 +54,8 @@ def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool
     """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`.
 
     Under that policy, only `Retry` and the exceptions in `retry_on` repeat a task. A `retry_on` from the decorator or
-    `TASK_OPTIONS` is kept. One from `DEFAULTS` applies only if `DEFAULTS` also has that policy.
+    `TASK_OPTIONS` is kept. A `retry_on` from `DEFAULTS` is normally meant for tasks that are safe to repeat, so it is
+    kept only if `DEFAULTS` has the policy `on_request()` too.
     """
     settings = backend.options
     return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
@@ -109,7 +110,8 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
     usable = defaults.given()  # a dictionary of the options that are set
     if not usable:
         return options
-    # Each rule below drops a default that conflicts with another option, or that needs an option which is not set.
+    # Each rule below drops a default that conflicts with another option, or that needs an option which is not set. For
+    # example, a task cannot have both `atomic` and `steps`, so one that sets `atomic` loses the default `steps`.
     # `merged` is a live view. A default that is removed from `usable` no longer counts for the rules after it.
     merged = ChainMap(options.given(), usable)
     is_async = iscoroutinefunction(task.func)
@@ -129,7 +131,8 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
     if options.debounce is not None:
         usable.pop("unique", None)
         usable.pop("sequence_key", None)
-    if not (merged.get("retry") or has_steps or merged.get("atomic")):
+    can_be_retried = merged.get("retry") or has_steps or merged.get("atomic")
+    if not can_be_retried:
         usable.pop("retry_on", None)
     if _retries_on_request(options) and not _retries_on_request(defaults):
         usable.pop("retry_on", None)  # The default list is meant for tasks that are safe to repeat, unlike this one.

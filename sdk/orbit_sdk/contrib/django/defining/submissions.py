@@ -1,11 +1,16 @@
 """Turns the call of a Django task into a submission, and recognizes the same call under a repeated key.
 
-A *submission* is the request that creates a task in Orbit. Orbit and the outbox refuse a repeated idempotency key
-unless the submissions are equal. But one call has several *forms*: its payload has an `id` only if it went through the
-outbox, and its priority level depends on the release and on whether the process knew the namespace's policy. A deploy
-can also change the task's name and options. A `Definition` records which of those differences are no conflict.
+A *submission* is the request that creates a task in Orbit. If a caller repeats an idempotency key, Orbit and the outbox
+report a conflict unless both submissions are equal. But the same `enqueue()` does not always give the same submission,
+and the caller must not get a conflict for a difference that it has not made. There are two kinds:
 
-A parameter `task` is a Django task or, if its type is `SubmitTask`, a submission.
+- One call has several *forms*. Its payload has an `id` only if it went through the outbox. Also, Django's priority is
+  converted to a level in Orbit, and the result depends on the SDK's version and on whether the process knew the
+  namespace's policy. `other_forms` lists the alternatives, so that each can be tried.
+- A deploy between the two calls may have renamed the task or changed its options. `definition_of` collects what is
+  needed to allow for that.
+
+`find_same_call` uses both after Orbit has reported a conflict.
 """
 
 import hashlib
@@ -53,8 +58,10 @@ def submission_of(
     )
     options = options or options_of(task)
     parameters = task_parameters(task)
+    # `unique=True` compares calls by their arguments, and leaves out those that equal their parameter's default. That
+    # needs to know which parameter gets each argument, which is less certain if middleware can insert arguments.
     if options.unique is True and task.get_backend().options.get("MIDDLEWARE"):
-        parameters = parameters.behind_middleware()  # Middleware may insert arguments, which shifts the caller's.
+        parameters = parameters.behind_middleware()
     # `apply` adds the options to the submission. An option that is a function is called with the task's arguments.
     return options.apply(submission, call.args, call.kwargs, parameters)
 
@@ -101,15 +108,14 @@ def aware_run_after(task: "DjangoTask") -> datetime | None:
 
 def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     """Return the other submissions that mean the same call under `key`. There are none unless it is a Django task."""
-    # A relay keeps the payload's numbers as text. Encoding and decoding turns them into numbers again.
+    # In a submission that was read from the outbox, numbers are kept as text, so that no digit is lost. The payload's
+    # priority is needed as a number here, and encoding and decoding converts it.
     call = read_payload(decode(encode_text(task.payload)))
     if call is None or "priority" not in task.payload:  # An App task's payload has no priority.
         return []
     direct_payload = {name: value for name, value in task.payload.items() if name != "id"}
-    outbox_payload = {
-        "id": hashlib.sha256(key.encode()).hexdigest()[:32],
-        **direct_payload,
-    }  # The id is the key's reference.
+    reference = hashlib.sha256(key.encode()).hexdigest()[:32]
+    outbox_payload = {"id": reference, **direct_payload}
     levels = possible_levels(call.priority)
     forms = []
     for payload in (direct_payload, outbox_payload):
@@ -123,8 +129,9 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
 def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
     """Return the task's former names, and the options that this call has set with `using()`.
 
-    Under a repeated key, a deploy can explain a difference in any other option. `options` are those in effect for
-    `task`.
+    Under a repeated key, a difference in one of these options is a conflict, because the caller has chosen it.
+    Differences in other options are ignored, because a deploy may have changed them. `options` are those in effect for
+    `task`, and are compared with those of the task as its decorator declared it.
     """
     declared = declared_task(task.module_path) or task
     declared_options = options_of(declared, task.get_backend())
@@ -152,6 +159,8 @@ def find_same_call(
 ) -> Accepted | None:
     """After an IDEMPOTENCY_CONFLICT, return the task that has `key` if it is the same call in another form, else None.
 
+    `task` is the submission that Orbit has refused. A relay passes no `definition`, because it has only the entry.
+
     The key is taken, so none of these requests creates a task. Raises OrbitError if Orbit gives no certain answer
     within `deadline` seconds.
     """
@@ -160,7 +169,8 @@ def find_same_call(
             return client.submit_task_until_known(key, form, deadline=deadline)
         except (IdempotencyConflict, InvalidArgument):  # not this form, or a level that the namespace does not have
             continue
+    # No form has matched. The call may still differ only by what a deploy has changed. Unlike the forms, that applies
+    # to App tasks too, and `is_call` accepts the payloads of both kinds.
     if not isinstance(task.payload, dict) or not is_call(task.payload):
         return None
-    # No form has matched. The call may still differ only by what a deploy has changed.
     return find_earlier_call(client, key, task, definition or _definition_of_entry(task), deadline=deadline)

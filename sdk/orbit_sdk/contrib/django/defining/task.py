@@ -169,9 +169,10 @@ class OrbitTask(_DeferrableTask, Schedulable):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
 
         for_orbit = {name: changes[name] for name in (*CALL_NAMES, *SEQUENCE_NAMES) if changes.get(name) is not None}
-        # `cleared_by` returns the options that None turns off. Those of an earlier `using()` are passed as None again,
-        # so they stay off unless this call sets them.
-        cleared = cleared_by(dict.fromkeys(self._cleared) | changes)
+        # `using(debounce=None)` must also overrule a `debounce` from the settings, so `_cleared` records its name. What
+        # an earlier `using()` has turned off stays off, unless this call sets it again.
+        cleared_earlier = dict.fromkeys(self._cleared)  # each with the value None
+        cleared = cleared_by(cleared_earlier | changes)
         for name in cleared:
             for_orbit[name] = None
         for_orbit.update(_cleared=cleared, _added_tags=added_tags)
@@ -200,7 +201,10 @@ class OrbitTask(_DeferrableTask, Schedulable):
         return await sync_to_async(self.enqueue_many)(calls)
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
-        """Set or delete a schedule. Django's backends for tests ignore this, as they ignore a declared schedule."""
+        """Set a schedule, or delete it for None. `set_schedule` and the other methods of `Schedulable` call this.
+
+        Django's backends for tests ignore the change, as they ignore a declared schedule.
+        """
         backend = self.get_backend()
         if hasattr(backend, "change_schedule"):
             backend.change_schedule(self, name, schedule)

@@ -3,6 +3,9 @@
 These are the project's customers, not Orbit's tenants. A tenant's task has the tag `tenant:ID`, which Orbit passes on
 to its children, replays and follow-up tasks. Its keys and its other tags begin with the *prefix* `tenant:ID/`.
 
+The code that enqueues a call asks `current_scope` for a `Scope`, and passes the call's keys and tags through it. There
+are three kinds of scope: for a backend without the option, for a call without a tenant, and for a tenant's call.
+
 These formats must never change: during a deploy, two versions of the SDK must give one call the same keys.
 """
 
@@ -64,7 +67,10 @@ class _WithoutTenant(Scope):
 
 @dataclass(frozen=True)
 class _FollowUp:
-    """What Orbit gives an `on_failure` or `on_settled` task. Neither gets a prefix."""
+    """The idempotency key and the tags that Orbit gives an `on_failure` or `on_settled` task.
+
+    Both are stored as they are, without the tenant's prefix.
+    """
 
     key: str  # The server recognizes a follow-up task by the form of its idempotency key.
     tags: Collection[str]  # those of the task that it follows
@@ -82,7 +88,7 @@ class _OfTenant(Scope):
         # A name that was read from a task, as in `using(tags=context.tags)`, has the prefix already.
         if name == tag or name.startswith(f"{tag}/"):
             return name
-        prefixed = f"{tag}/{name}"
+        prefixed = f"{tag}/{name}"  # If this is too long, a hash of the name takes the name's place.
         return prefixed if len(prefixed) <= NAME_LENGTH_MAX else f"{tag}/{reference_of(name)}"
 
     def idempotency_key(self, key: str | None) -> str | None:
@@ -94,6 +100,8 @@ class _OfTenant(Scope):
         names = [tag if tag in inherited else self.name(tag) for tag in tags]
         stored = list(dict.fromkeys([_tag_of(self.tenant), *names]))
         if len(stored) > TAGS_MAX:
+            # The tenant's tag, which comes first, is one too many. A follow-up task must still be enqueued, so it gives
+            # up the last tag that it has inherited. Any other call is refused.
             droppable = [tag for tag in stored[1:] if tag in inherited]
             if not droppable:
                 raise ConfigError(f"tags must have at most {TAGS_MAX - 1} different tags beside that of the tenant")

@@ -3,16 +3,14 @@
 It can also start an Orbit server (a *node*): that of the NODE option or, with DEBUG and nothing configured, a
 development server. `handle` chooses one of these roles for the process:
 
-- It runs the background jobs and the worker itself. This is the usual case.
-- With options such as `--processes`, it runs the background jobs and supervises children that run this command again.
-- It is such a supervised child, and runs only the worker.
-- With DEBUG and a server to start, it runs only that server. This command runs again in a child, which is restarted
-  whenever the code changes.
+- `_run_service` runs the background jobs, such as the relay, and the worker itself. This is the usual case. With
+  options such as `--processes`, it supervises children that run this command again, instead of running the worker.
+- `_run_supervised` is the role of such a child. It runs only the worker.
+- `_run_reloading` and `_run_reloading_with_development_node` apply with DEBUG and a server to start. The process runs
+  only that server. This command runs again in a child, which is restarted whenever the code changes.
 
-The Celery integration subclasses the command, and overrides its public methods and those that print.
-
-Two kinds of thing are called a guard: `guard_connections` keeps database statements from hanging, and the objects from
-`guard_for` and `development_guard` refuse a database that the server must not take tasks from, such as a copy.
+`celery worker` subclasses the command (`contrib/celery/worker/program.py`). It overrides `start_libraries`, `run_node`,
+`run_worker`, `exit_status` and the methods that print.
 """
 
 import logging
@@ -117,7 +115,7 @@ class Command(ServiceCommand):
             elif starts_development_node and self.reloads and not options["burst"]:
                 self._run_reloading_with_development_node(options["backend"])
             elif self.reloads and self._should_reload(options):
-                self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
+                self._run_reloading(options["backend"], self._node_reporter(options))
             else:
                 self._run_service(processes, options, is_development=starts_development_node, is_program=is_program)
 
@@ -144,8 +142,8 @@ class Command(ServiceCommand):
     def _prepared(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
         """Start the task libraries, and then guard the database connections against hanging. Yield the libraries.
 
-        The libraries come first because they may fork, which is unsafe once there are threads. The guard starts a
-        thread even to close a connection.
+        The libraries come first because they may fork, which is unsafe once there are threads. They close the database
+        connections before they fork, and under `guard_connections` even that would start a thread.
         """
         with self.start_libraries(options, runs_worker=runs_worker) as libraries:
             notice = patching_notice()  # a warning if a library such as gevent has patched the process
@@ -180,8 +178,12 @@ class Command(ServiceCommand):
 
     def run_node(self, options: dict[str, Any]) -> AbstractContextManager[None]:
         """Return a context manager that runs the server of NODE, if this command is to start one."""
-        report = self._warn if options["json"] else self._report
+        report = self._node_reporter(options)
         return production_node(options["backend"], report, starts=self.starts_node, is_burst=options["burst"])
+
+    def _node_reporter(self, options: dict[str, Any]) -> Callable[[str], None]:
+        """Return the function that shows the server's progress. With `--json`, that goes to standard error."""
+        return self._warn if options["json"] else self._report
 
     def _should_reload(self, options: dict[str, Any]) -> bool:
         """Whether to start the server of NODE and restart the worker whenever the code changes.
@@ -195,11 +197,11 @@ class Command(ServiceCommand):
 
     def _run_reloading(self, alias: str, report: Callable[[str], None]) -> None:
         """Start the server of NODE, and run this command again in a child process."""
-        guard_connections()
+        guard_connections()  # It keeps database statements from hanging.
         with production_node(alias, report):
             # The child has its own session, so it gets no SIGHUP from a closing terminal. This process must stop it.
             if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-                signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
+                _treat_sighup_as_sigterm()
             status = run_reloading(command_line(), project_folder(), {}, is_service=True)
         if status:
             sys.exit(status if status > 0 else 128 - status)  # A negative status is a signal. Report it as shells do.
@@ -229,13 +231,13 @@ class Command(ServiceCommand):
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         guard = development_guard(alias)
-        admit_worker(guard)  # It raises ConfigError if the guard objects.
+        admit_worker(guard)  # It raises ConfigError if the development server must not take this database's tasks.
         notice = guard.notice()
         if notice:
             self._warn(notice)
         folder, credentials = connection.development_folder(), connection.development_credentials()
         # The server and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
-        signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
+        _treat_sighup_as_sigterm()
         if not credentials.exists():
             self._report(f"creating a development node in {folder}")
         with (
@@ -266,8 +268,13 @@ class Command(ServiceCommand):
     def _serve(
         self, service: ProjectService, processes: ProcessOptions, health: Health, options: dict[str, Any]
     ) -> None:
-        """Run the background jobs, and either the worker or the supervisor of the worker processes."""
+        """Run the background jobs, and either the worker or the supervisor of the worker processes.
+
+        The first half prepares what all modes need. The second runs one mode: a supervisor, a worker with `--burst`, or
+        an ordinary worker. In each, a background job that keeps failing drains the worker or the supervisor.
+        """
         with service.client:
+            # This raises ConfigError for a database that Orbit must not take tasks from, such as a copy of production.
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
@@ -298,9 +305,10 @@ class Command(ServiceCommand):
                     with in_background(*jobs, on_failure=supervisor.drain):
                         supervisor.run()
                 elif burst is not None:
-                    worker.on_beat = health.record_beat
+                    worker.on_beat = health.record_beat  # A beat shows that the worker's event loop still runs.
+                    jobs.append(partial(burst.run, drain=worker.drain))
                     with (
-                        in_background(*jobs, partial(burst.run, drain=worker.drain), on_failure=worker.drain),
+                        in_background(*jobs, on_failure=worker.drain),
                         service.serving(worker, is_burst=True),
                     ):
                         _require_finished(run_unsupervised(worker, json=options["json"], is_done=lambda: burst.is_done))
@@ -335,6 +343,10 @@ class Command(ServiceCommand):
                 release_connections()
                 with service.discovering_tasks(worker), service.serving(worker, is_burst=options["burst"]):
                     _require_finished(supervised.run(worker, json=options["json"]))
+
+
+def _treat_sighup_as_sigterm() -> None:
+    signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
 
 
 def _log_to_console(level: str) -> None:

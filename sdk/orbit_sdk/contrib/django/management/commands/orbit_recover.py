@@ -1,10 +1,13 @@
 """`manage.py orbit_recover`: after a restore, runs the server's command of that name with the project's outbox.
 
 A restored Orbit database lacks the tasks that were accepted after the backup, but the outbox still has their entries.
-This command exports those to files, from which the server recovers the tasks.
+This command exports those entries to files, from which the server recovers the tasks. If the project runs its own
+server (a *node*, from the NODE option), the command passes the files on itself. Otherwise `--export` writes one file.
 
-`alias` names a backend in TASKS, and `using` the outbox's database. A *node* is the server of a backend's NODE option.
-The `ProjectGuard` knows whether the project's database is the original or a copy, which a restored one looks like.
+Orbit refuses a project database that looks like a copy, and a restored database looks like one. After a recovery, the
+command therefore tells the `ProjectGuard` to accept it.
+
+`alias` names a backend in TASKS, and `using` names the outbox's database.
 """
 
 import json
@@ -122,7 +125,11 @@ def _embedded_nodes() -> dict[str, NodeOptions]:
 
 
 def _identity_arguments(node: NodeOptions, guard: ProjectGuard) -> Iterator[str]:
-    """Yield the arguments with which the server refuses the database of another project, or of a copy's original."""
+    """Yield the arguments that keep the server from recovering the wrong Orbit database.
+
+    The first names the database that this project has used so far. The second says that the project's database is a
+    copy, which must not change the Orbit database of its original.
+    """
     known = NodeDatabase.objects.using(router.db_for_write(NodeDatabase)).filter(namespace=node.name).first()
     if known:
         yield f"--database-id={known.database_id}"

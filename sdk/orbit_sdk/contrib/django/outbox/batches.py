@@ -206,9 +206,11 @@ def _insert_unless_taken(
             stored = outbox.get_or_insert(model, alias)
             if stored is not model:  # `get_or_insert` returns its argument only if it inserted that.
                 taken[model.key] = stored
-    last_calls = {entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken}
+    last_key_by_group = {
+        entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken
+    }
     inserted = [entry for entry in ordered if entry.key not in taken]
-    _supersede_overtaking(inserted, last_calls, alias)
+    _supersede_overtaking(inserted, last_key_by_group, alias)
     return taken
 
 
@@ -228,20 +230,20 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
     return sorted(timed, key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
 
 
-def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str, str], alias: str) -> None:
+def _supersede_overtaking(inserted: Sequence[NewEntry], last_key_by_group: Mapping[str, str], alias: str) -> None:
     """Supersede the entries that were inserted after the last call of their debounce group.
 
-    Relays let the highest ID win, but `_in_lock_order` can give an earlier call a higher ID. `last_calls` has the key
+    Relays let the highest ID win, but `_in_lock_order` can give an earlier call a higher ID. `last_key_by_group` has the key
     of each group's last call.
     """
-    seen: set[str] = set()
+    inserted_keys: set[str] = set()
     for entry in inserted:
         debounce_group = entry.keys.burst
-        if debounce_group is not None and last_calls[debounce_group] in seen:
-            last_key = last_calls[debounce_group]
+        if debounce_group is not None and last_key_by_group[debounce_group] in inserted_keys:
+            last_key = last_key_by_group[debounce_group]
             row = OutboxEntry.objects.using(alias).filter(key_digest=outbox.digest_of(entry.key))
             row.update(**superseded_columns(outbox.digest_of(last_key)))
-        seen.add(entry.key)
+        inserted_keys.add(entry.key)
 
 
 def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:

@@ -36,55 +36,65 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
     alias = entries.database()
     with transaction.atomic(using=alias):
         entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
-        outbox = UnsentEntries(tag, destination)
+        tagged_entries = UnsentEntries(tag, destination)
         # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
-        unsent_keys, unsent = _unsent(outbox, destination)
-        parents = reader.cancelable_with_tag(tag)  # the parent's ID or None, by task ID
+        unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)
+        parent_id_by_task = reader.cancelable_with_tag(tag)  # the parent's ID or None, by task ID
 
         calls = [(key, "") for key in unsent_keys]  # pairs of a key and a task ID, which an unsent entry lacks
-        calls += _sent_follow_ups(reader, outbox, tag, destination, parents)
-        spared = _caused_by_cancels(reader, tag, calls=calls, among={*parents, *parents.values(), *unsent})
+        calls += _sent_follow_ups(reader, tagged_entries, tag, destination, parent_id_by_task)
+        spared = _caused_by_cancels(
+            reader, tag, calls=calls, among={*parent_id_by_task, *parent_id_by_task.values(), *unsent_by_reference}
+        )
 
         # A child needs no cancel of its own: it is canceled or spared together with its parent.
-        handled_parents = {*parents, *spared}
-        topmost = {task_id: None for task_id in sorted(parents) if parents[task_id] not in handled_parents}
+        handled_parents = {*parent_id_by_task, *spared}
+        topmost = {
+            task_id: None for task_id in sorted(parent_id_by_task) if parent_id_by_task[task_id] not in handled_parents
+        }
         # Each task ID or reference to cancel, with its unsent entry or None.
-        candidates = {**topmost, **unsent}
-        tasks = [(target, entry) for target, entry in candidates.items() if target not in spared]
+        candidates = {**topmost, **unsent_by_reference}
+        targets = [(target, entry) for target, entry in candidates.items() if target not in spared]
 
         payload = tree_cancels.payload_of(reason)
         # With this scope, a task's descendants are canceled even if the task itself has become UNKNOWN meanwhile.
         payload["tree"]["scope"] = "TAGGED"
-        for first in range(0, len(tasks), CANCELS_MAX):
-            cancels.store(dict(tasks[first : first + CANCELS_MAX]), payload, destination)
+        for first in range(0, len(targets), CANCELS_MAX):
+            cancels.store(dict(targets[first : first + CANCELS_MAX]), payload, destination)
 
 
-def _unsent(outbox: UnsentEntries, destination: str) -> tuple[list[str], dict[str, cancels.Entry]]:
+def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, cancels.Entry]]:
     """Return the keys of the entries that can be canceled, and the entries by reference, oldest first."""
     states = (OutboxState.PENDING, OutboxState.REFUSED)
     is_cancelable = Q(state__in=states) & ~Q(error_code__in=(CANCELING, CANCELED))
     # CURRENT limits the search to pending and refused entries that no newer debounced call has replaced.
-    rows = sorted(outbox.columns(CURRENT, is_cancelable, "pk", "key", "state"))
+    rows = sorted(tagged_entries.columns(CURRENT, is_cancelable, "pk", "key", "state"))
     by_reference = {entries.reference_of(key): cancels.Entry(pk, state, destination, "") for pk, key, state in rows}
     return [key for _, key, _ in rows], by_reference
 
 
 def _sent_follow_ups(
-    reader: TaskReader, outbox: UnsentEntries, tag: str, destination: str, parents: Mapping[str, str | None]
+    reader: TaskReader,
+    tagged_entries: UnsentEntries,
+    tag: str,
+    destination: str,
+    parent_id_by_task: Mapping[str, str | None],
 ) -> list[tuple[str, str]]:
     """Return the key and the task ID of each entry that may be a follow-up among Orbit's tasks with the tag.
 
-    `parents` maps the ID of each such task to that of its parent. The result includes every follow-up among the tasks
+    `parent_id_by_task` maps the ID of each such task to that of its parent. The result includes every follow-up among the tasks
     and their parents, and may include other entries. Usually the tag's entries are searched by their keys. If the tag
     has many entries, it is cheaper to find the entry of each task.
     """
     # Child tasks bypass the outbox, so only the top of a tree can have an entry. The candidates are the tasks without a
-    # parent, and the parents that are not keys of `parents` themselves.
-    topmost = {parent_id or task_id for task_id, parent_id in parents.items() if parent_id not in parents}
-    if not topmost:
+    # parent, and the parents that are not keys of `parent_id_by_task` themselves.
+    top_ids = {
+        parent_id or task_id for task_id, parent_id in parent_id_by_task.items() if parent_id not in parent_id_by_task
+    }
+    if not top_ids:
         return []
-    if outbox.has_more_entries_than(len(topmost) * _ENTRIES_PER_TASK):
-        references = _references(reader, tag, topmost)
+    if tagged_entries.has_more_entries_than(len(top_ids) * _ENTRIES_PER_TASK):
+        references = _references(reader, tag, top_ids)
         if references is not None:
             return [(entry.key, entry.task_id) for entry in map(entries.find, references) if entry is not None]
     is_follow_up = Q(*(("key__startswith", prefix) for prefix in follow_up_keys.PREFIXES), _connector=Q.OR)

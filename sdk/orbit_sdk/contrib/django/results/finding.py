@@ -50,44 +50,48 @@ def find_results(
             return None
         return building.find_entry(result_id)
 
-    def read(after: str | None, count: int) -> list[Listed]:
-        return _read(backend, search._replace(limit=count), after, entry_of(after))
+    def read(last_id: str | None, count: int) -> list[Listed]:
+        return _read(backend, search._replace(limit=count), last_id, entry_of(last_id))
 
     # `page_after` calls `read`, possibly several times, and sorts the page by the time of the `enqueue()` calls.
     return page_after(read, before, call_key(entry_of(before)), limit)
 
 
-def _read(backend: SendsToOrbit, search: TagSearch, before: str | None, entry: "OutboxEntry | None") -> list[Listed]:
-    """Return the results that follow the result `before` in Orbit's order. `entry` is that result's outbox entry."""
-    # If `before` has a task in Orbit, the search continues after that task. Otherwise it continues after the entry.
+def _read(
+    backend: SendsToOrbit, search: TagSearch, last_id: str | None, last_entry: "OutboxEntry | None"
+) -> list[Listed]:
+    """Return the results that follow the result `last_id` in Orbit's order. `last_entry` is that result's outbox entry."""
+    # If `last_id` has a task in Orbit, the search continues after that task. Otherwise it continues after the entry.
     unsent_entry = None
-    if entry is not None and not entry.task_id:
-        unsent_entry = entry
-    elif before is not None:
-        task_id = before if entry is None else entry.task_id
-        search = search._replace(before=building.get_task(backend.reader, task_id, before))
+    if last_entry is not None and not last_entry.task_id:
+        unsent_entry = last_entry
+    elif last_id is not None:
+        task_id = last_id if last_entry is None else last_entry.task_id
+        search = search._replace(before=building.get_task(backend.reader, task_id, last_id))
 
     found = _with_outbox(backend, search, unsent_entry) if backend.uses_outbox else _in_orbit(backend, search, None)
     return list(islice(found, search.limit))
 
 
-def _with_outbox(backend: SendsToOrbit, search: TagSearch, before: "OutboxEntry | None") -> Iterable[Listed]:
+def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: "OutboxEntry | None") -> Iterable[Listed]:
     """List the waiting entries, followed by Orbit's tasks and the failed entries, which are merged by time.
 
-    `before` is the entry of the last result seen, if that has no task in Orbit.
+    `last_entry` is the entry of the last result seen, if that has no task in Orbit.
     """
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
-    if before is not None and not is_waiting(before):  # A failed entry is placed among Orbit's tasks by its time.
-        search = search._replace(before=before.created_at.astimezone())
-    outbox = TaggedEntries(search, destination_of(backend.alias), before)
+    if last_entry is not None and not is_waiting(
+        last_entry
+    ):  # A failed entry is placed among Orbit's tasks by its time.
+        search = search._replace(before=last_entry.created_at.astimezone())
+    outbox = TaggedEntries(search, destination_of(backend.alias), last_entry)
     # The outbox is read before Orbit, so a call that is sent meanwhile is read twice instead of being missed.
     # `without_duplicates` keeps the later read.
     waiting = list(islice(_of_entries(backend, outbox.waiting()), search.limit))
     failed = list(islice(_of_entries(backend, outbox.failed()), search.limit))
     accepted = islice(_in_orbit(backend, search, outbox), search.limit)
-    others = heapq.merge(accepted, failed, key=lambda listed: listed.created_at, reverse=True)
-    without_duplicates = {listed.result.id: listed for listed in (*waiting, *others)}
+    tasks_and_failed = heapq.merge(accepted, failed, key=lambda listed: listed.created_at, reverse=True)
+    without_duplicates = {listed.result.id: listed for listed in (*waiting, *tasks_and_failed)}
     return without_duplicates.values()
 
 

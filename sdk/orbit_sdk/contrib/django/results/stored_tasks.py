@@ -82,7 +82,7 @@ class StoredTasks:
 
     def __init__(self, tables: OrbitTables, application: str, namespace: str) -> None:
         self._tables = tables
-        self._names = (application, namespace)
+        self._tenant_names = (application, namespace)
 
     def task(self, task_id: str) -> Task | None:
         row = self._find(_TASK, task_id)
@@ -110,12 +110,12 @@ class StoredTasks:
         task_ids = [task_id for (task_id,) in self._select(*query)]
         if not task_ids:
             return None
-        listed = f"task_id IN ({_placeholders(task_ids)})"
-        rows = self._tables.rows(f"{_TASK} WHERE t.{listed} ORDER BY t.task_id DESC", *task_ids)
-        attempts = defaultdict(list)
-        for attempt in self._tables.rows(f"{_ATTEMPTS} WHERE {listed} ORDER BY number", *task_ids):
-            attempts[attempt["task_id"]].append(attempt)
-        return [_found_task(row, attempts[row["task_id"]], row["reference"]) for row in rows]
+        in_page = f"task_id IN ({_placeholders(task_ids)})"
+        rows = self._tables.rows(f"{_TASK} WHERE t.{in_page} ORDER BY t.task_id DESC", *task_ids)
+        attempts_by_task = defaultdict(list)
+        for attempt in self._tables.rows(f"{_ATTEMPTS} WHERE {in_page} ORDER BY number", *task_ids):
+            attempts_by_task[attempt["task_id"]].append(attempt)
+        return [_found_task(row, attempts_by_task[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
         """Map the ID of each cancelable task with the tag to its parent's ID."""
@@ -140,7 +140,7 @@ class StoredTasks:
             return None
         index = TagIndex(self._select, self._tables.connection.vendor, "{orbit}")
         states = [str(state) for state in search.states]
-        wanted = Wanted((_NAMESPACE_ID, self._names), search.tag, states, handler_refs)
+        wanted = Wanted((_NAMESPACE_ID, self._tenant_names), search.tag, states, handler_refs)
         has_new_indexes = self._has_tag_indexes()
         seeks = index.seeks(wanted) if has_new_indexes else [index.whole_tag(wanted)]
         return ids_query(seeks, _conditions(index, wanted, search.before), direction, limit)
@@ -163,7 +163,9 @@ class StoredTasks:
         """Return the numbers by which tasks refer to the handlers with these names."""
         if not handlers:
             return []
-        rows = self._select(f"{_HANDLER_REFS} AND handler IN ({_placeholders(handlers)})", [*self._names, *handlers])
+        rows = self._select(
+            f"{_HANDLER_REFS} AND handler IN ({_placeholders(handlers)})", [*self._tenant_names, *handlers]
+        )
         return [handler_ref for (handler_ref,) in rows]
 
     def _select(self, sql: str, values: Sequence[Any]) -> list[Iterable[Any]]:
@@ -179,7 +181,7 @@ class StoredTasks:
     def states(self, task_ids: list[str]) -> list[Row]:
         """Return the ID, state, number of attempts, replay and origin of those tasks that exist."""
         sql = f"{_STATE} WHERE t.task_id IN ({_placeholders(task_ids)}) AND {_IN_NAMESPACE}"
-        return self._tables.rows(sql, *task_ids, *self._names)
+        return self._tables.rows(sql, *task_ids, *self._tenant_names)
 
     def database_id(self) -> str | None:
         rows = self._tables.rows("SELECT database_id FROM {orbit}orbit_database_identity")
@@ -198,24 +200,24 @@ class StoredTasks:
         return max(rows, key=lambda row: str(row["task_id"]), default=None)
 
     def _rows_with(self, select: str, column: str, value: str) -> list[Row]:
-        return self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", value, *self._names)
+        return self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", value, *self._tenant_names)
 
 
 def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
     """Return a search's conditions on handler, state and position. In them, `g` is the row in the table of tags."""
     conditions: list[Query] = []
-    of_task = ["1 = 1"]
+    task_clauses = ["1 = 1"]
     for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):
         if values:
-            of_task.append(f"{column} IN ({_placeholders(values)})")
+            task_clauses.append(f"{column} IN ({_placeholders(values)})")
     if isinstance(before, Task):
         conditions.append(("g.task_id < %s", [before.task_id]))
     elif before is not None:
         before_us = (before - _EPOCH) // timedelta(microseconds=1)
         id_bound = f"{before_us // 1000 + _ID_LEAD_MS:012x}"  # An ID begins with its time in milliseconds.
         conditions.append(("g.task_id < %s", [id_bound]))
-        of_task.append(f"t.created_at < {before_us:d}")
-    task_condition = (" AND ".join(of_task), [*wanted.handler_refs, *wanted.states])
+        task_clauses.append(f"t.created_at < {before_us:d}")
+    task_condition = (" AND ".join(task_clauses), [*wanted.handler_refs, *wanted.states])
     return [*conditions, index.task_matches(task_condition)]
 
 

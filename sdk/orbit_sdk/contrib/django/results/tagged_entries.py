@@ -50,7 +50,7 @@ class TaggedEntries:
 
     def __init__(self, search: TagSearch, destination: str, before: OutboxEntry | None) -> None:
         self._search = search
-        self._before = before
+        self._last_entry = before
         self._tagged = entries_with_tag(search.tag, entries.database(), destination)
         self._unsent = UnsentEntries(search.tag, destination)
 
@@ -59,7 +59,7 @@ class TaggedEntries:
         # Waiting entries are listed first. A search that continues after a task or a time has passed them all.
         if self._search.before is None and self._wants(TaskState.READY):
             waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
-            yield from self._newest_first(CURRENT, waiting | ENTRY_AWAITS_UPGRADE, self._before)
+            yield from self._newest_first(CURRENT, waiting | ENTRY_AWAITS_UPGRADE, self._last_entry)
 
     def failed(self) -> Iterator[OutboxEntry]:
         """Yield the entries that have ended without a task in Orbit, newest first."""
@@ -68,7 +68,7 @@ class TaggedEntries:
         if isinstance(before, Task):
             failed &= Q(created_at__lte=project_time(before.created_at))
         if self._wants(TaskState.FAILED):
-            last_seen = self._before if isinstance(before, datetime) else None
+            last_seen = self._last_entry if isinstance(before, datetime) else None
             yield from self._newest_first(REFUSED_OR_SUPERSEDED, failed, last_seen)
 
     def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
@@ -107,7 +107,9 @@ class TaggedEntries:
     def _wants(self, state: TaskState) -> bool:
         return not self._search.states or state in self._search.states
 
-    def _newest_first(self, ranges: tuple[Q, ...], condition: Q, before: OutboxEntry | None) -> Iterator[OutboxEntry]:
+    def _newest_first(
+        self, ranges: tuple[Q, ...], condition: Q, last_entry: OutboxEntry | None
+    ) -> Iterator[OutboxEntry]:
         """Yield the unsent entries of the wanted handlers that meet `condition`, newest first.
 
         `ranges` are the parts of an index to search. CURRENT has the unsent entries that are not superseded.
@@ -116,7 +118,7 @@ class TaggedEntries:
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.
             names_handler |= Q(request__contains=encode_text(handler))
-        before_id = None if before is None else before.pk
+        before_id = None if last_entry is None else last_entry.pk
         for entry in self._unsent.newest_first(ranges, condition & names_handler, before=before_id):
             if not handlers or decode(entry.request)["handler"] in handlers:
                 yield entry

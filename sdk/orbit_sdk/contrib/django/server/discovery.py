@@ -199,7 +199,7 @@ def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
     node = node_options(options)
     if node is None or known_url(node):
         return None
-    return partial(_running_nodes, node)
+    return partial(_read_urls_in_worker, node)
 
 
 def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
@@ -207,7 +207,7 @@ def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
     node = node_options(options)
     if node is None or known_url(node):
         return None
-    return _FollowingTransport(node, _RecentUrls(partial(_running_nodes, node)))
+    return _FollowingTransport(node, _RecentUrls(partial(_read_urls_in_worker, node)))
 
 
 class _RecentUrls:
@@ -275,7 +275,7 @@ class _AsyncFollowingTransport:
             await transport.close()
 
 
-def _running_nodes(node: NodeOptions) -> list[str]:
+def _read_urls_in_worker(node: NodeOptions) -> list[str]:
     """Return the URLs of the running servers. Raises ConnectionLost.
 
     This is only for a worker, because it installs the worker's guard on all later database connections of the process.

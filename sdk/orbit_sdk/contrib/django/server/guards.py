@@ -152,8 +152,10 @@ class DevelopmentGuard(ProjectGuard):
 
         Marks do not count if they may come from the project's other backends, which have outbox entries of their own.
         """
-        others = [backend.options for backend in orbit_backends().values() if is_in_options(backend.options)]
-        namespaces = [node.name for node in map(node_options, others) if node is not None]
-        nodes = NodeDatabase.objects.using(self._using).exclude(namespace__in=namespaces)
+        other_backends_options = [
+            backend.options for backend in orbit_backends().values() if is_in_options(backend.options)
+        ]
+        namespaces = [node.name for node in map(node_options, other_backends_options) if node is not None]
+        node_rows = NodeDatabase.objects.using(self._using).exclude(namespace__in=namespaces)
         # `_rows()` is the fingerprint's table. A fingerprint does not say which backend's relay wrote it.
-        return [nodes] if others else [nodes, self._rows()]
+        return [node_rows] if other_backends_options else [node_rows, self._rows()]

@@ -210,11 +210,11 @@ class NodeProcess:
         obstacles: list[str] = []
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
             channel.sendall(json.dumps({**self._setup, "restart": self._has_been_ready}).encode() + b"\n")
-            for report in self._reports(child, channel):
-                progress.follow(report)
-                match report.split():
+            for line in self._reports(child, channel):
+                progress.follow(line)
+                match line.split():
                     case ["obstacle", *_]:
-                        obstacles.append(json.loads(report.removeprefix("obstacle ")))
+                        obstacles.append(json.loads(line.removeprefix("obstacle ")))
                     case ["database" | "copy" | "restored" | "restored-copy" as kind, database_id]:
                         self._admit(database_id, "copy" in kind, "restored" in kind, obstacles)
                         channel.sendall(b"\n")  # admits the child
@@ -226,13 +226,13 @@ class NodeProcess:
                         self._ready.set()
                     case ["login_refused", *_]:
                         self._is_login_refused = True
-                        self._on_login_refused(json.loads(report.partition(" ")[2]))
+                        self._on_login_refused(json.loads(line.partition(" ")[2]))
 
     def _reports(self, child: subprocess.Popen[bytes], channel: socket.socket) -> Iterator[str]:
         """Yield the child's lines until it exits or must stop. If it falls silent, kill it and raise _NodeHangs."""
         channel.settimeout(POLL_SECONDS)
-        unfinished = ""
-        seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
+        partial_line = ""
+        silent_seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
         # Timeouts are added up instead of reading a clock, which would also advance while the container is suspended.
         silent_seconds = 0.0
         while not self._stopping.is_set() and child.poll() is None:
@@ -240,16 +240,16 @@ class NodeProcess:
                 received = channel.recv(4096)
             except TimeoutError:
                 silent_seconds += READY_POLL_SECONDS if self.is_ready else POLL_SECONDS
-                if silent_seconds >= seconds_max:
+                if silent_seconds >= silent_seconds_max:
                     child.kill()
-                    raise _NodeHangs(f"did not respond for {seconds_max:g} seconds") from None
+                    raise _NodeHangs(f"did not respond for {silent_seconds_max:g} seconds") from None
                 continue
             if not received:
                 return
-            *lines, unfinished = (unfinished + received.decode()).split("\n")
+            *lines, partial_line = (partial_line + received.decode()).split("\n")
             silent_seconds = 0.0
             if "alive" in lines:  # Heartbeats have begun, so a much shorter silence now means that the child hangs.
-                seconds_max = SILENT_SECONDS_MAX
+                silent_seconds_max = SILENT_SECONDS_MAX
             yield from lines
 
     def _stop(self, child: subprocess.Popen[bytes], channel: socket.socket) -> int:

@@ -86,7 +86,7 @@ class OutboxChangeList(ChangeList):
     def notice(self) -> str:
         """What the list leaves out, if anything."""
         if self.scope.kind is Kind.EXACT:
-            if self._shared_matches:
+            if self._matched_unique_calls:
                 return gettext("This list shows only the calls from about the time when the task was created.")
             return gettext("This list shows only exact matches.")
         if self.scope.kind is Kind.PART:
@@ -114,7 +114,7 @@ class OutboxChangeList(ChangeList):
     def count_of(self, state: str) -> str:
         """Return the number of matches in a state, with a plus sign if there may be more."""
         has_conditions = self._term or self.get_filters_params().keys() - {STATE}
-        if not has_conditions and not self._is_whole:
+        if not has_conditions and not self._covers_whole_outbox:
             size = self._size_of(state)
             return _grouped(size) if size <= PART_SIZE else f"{_grouped(PART_SIZE)}+"
         scope = self._scope_of([state])
@@ -129,12 +129,12 @@ class OutboxChangeList(ChangeList):
 
     def _scope_of(self, states: Sequence[str]) -> Scope:
         """Choose the scope for a list that is filtered by these states."""
-        if self._is_whole:
+        if self._covers_whole_outbox:
             return Scope(Kind.WHOLE, Q())
         if self._exact_matches:
             matches = Q(pk__in=[entry.pk for entry in self._exact_matches])
             # Other calls that share a matched task cannot be found by index, so the neighboring entries are included.
-            return Scope(Kind.EXACT, matches | _near(self._shared_matches))
+            return Scope(Kind.EXACT, matches | _near(self._matched_unique_calls))
         if len(states) == 1 and self._size_of(states[0]) <= PART_SIZE:
             return Scope(Kind.STATE, Q(state=states[0]))
         return self._part
@@ -144,7 +144,7 @@ class OutboxChangeList(ChangeList):
         return str(self.query).strip()
 
     @cached_property
-    def _is_whole(self) -> bool:
+    def _covers_whole_outbox(self) -> bool:
         return EVERYTHING in self.params or _is_small_outbox()
 
     @cached_property
@@ -152,7 +152,7 @@ class OutboxChangeList(ChangeList):
         return exact_matches(self._term) if self._term and self.params.get(INSIDE_KEYS) != self._term else []
 
     @property
-    def _shared_matches(self) -> list[OutboxEntry]:
+    def _matched_unique_calls(self) -> list[OutboxEntry]:
         """The entries whose task ID is the search term, and whose task is `unique`, so other entries may share it."""
         return [entry for entry in self._exact_matches if entry.task_id == self._term.lower() and is_unique_call(entry)]
 

@@ -34,8 +34,8 @@ class FailedEntries:
 
     def __init__(self, destination: str) -> None:
         self._destination = destination
-        self._since: dict[str, datetime] = {}  # the position of each watched handler, which is a task's name
-        self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
+        self._positions: dict[str, datetime] = {}  # the position of each watched handler, which is a task's name
+        self._handled: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
         self._searched_at = datetime.now(UTC)
         self._due_at = 0.0
 
@@ -45,11 +45,13 @@ class FailedEntries:
 
     def watch(self, handlers: Collection[str]) -> None:
         """Load the positions of the handlers. A new one starts now."""
-        positions, now = FeedPosition.objects.using(router.db_for_write(FeedPosition)), datetime.now(UTC)
-        for handler in sorted(set(handlers) - self._since.keys()):
-            position, _ = positions.get_or_create(pk=self._position_id(handler), defaults={"cursor": now.isoformat()})
+        stored_positions, now = FeedPosition.objects.using(router.db_for_write(FeedPosition)), datetime.now(UTC)
+        for handler in sorted(set(handlers) - self._positions.keys()):
+            position, _ = stored_positions.get_or_create(
+                pk=self._position_id(handler), defaults={"cursor": now.isoformat()}
+            )
             # Like Orbit's own record of failures, the search goes back at most WATCH_PERIOD.
-            self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
+            self._positions[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:
         """Yield the watched entries that this process has not handled.
@@ -58,25 +60,25 @@ class FailedEntries:
         """
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
         # `project_time` makes the time naive if the project lacks USE_TZ, as the entries' times then are.
-        since = project_time(min(self._since.values()))
+        since = project_time(min(self._positions.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
         # A CANCELING entry has not failed yet. A relay may have sent it before the cancel, and only the delivery of
         # the cancel command will show whether Orbit has the task.
         current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
         search_seconds = time.monotonic() - started_at
         self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)
-        self._seen &= current
-        for pk, updated_at in sorted(current - self._seen):
+        self._handled &= current
+        for pk, updated_at in sorted(current - self._handled):
             yield from filter(self._is_watched, failed.filter(pk=pk, updated_at=updated_at))
-            self._seen.add((pk, updated_at))
+            self._handled.add((pk, updated_at))
 
     def _is_watched(self, entry: OutboxEntry) -> bool:
         """Return whether the entry's task has `on_failure`, and the entry failed after that task's position."""
         try:
-            since = self._since.get(decode_request(entry.request).handler)
+            position = self._positions.get(decode_request(entry.request).handler)
         except InvalidRequest:  # A damaged entry names no task. The relay has reported it.
             return False
-        return since is not None and entry.updated_at >= project_time(since)
+        return position is not None and entry.updated_at >= project_time(position)
 
     def advance(self) -> None:
         """Move the positions forward. Call it once every entry that `new` has yielded has its follow-up task.
@@ -84,10 +86,10 @@ class FailedEntries:
         A position is saved only if it would move by more than OVERLAP.
         """
         new_position = self._searched_at - OVERLAP
-        behind = [handler for handler, since in self._since.items() if since < new_position - OVERLAP]
+        behind = [handler for handler, position in self._positions.items() if position < new_position - OVERLAP]
         if behind:
             FeedPosition.objects.filter(pk__in=map(self._position_id, behind)).update(cursor=new_position.isoformat())
-            self._since.update(dict.fromkeys(behind, new_position))
+            self._positions.update(dict.fromkeys(behind, new_position))
 
     def _position_id(self, handler: str) -> int:
         digest = hashlib.sha256(f"{self._destination}\n{handler}".encode()).digest()

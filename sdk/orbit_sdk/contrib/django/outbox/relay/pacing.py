@@ -101,8 +101,8 @@ class Pacer:
 
         Standbys do not poll, so the holder of the lease polls more often if some entries are found only by polling.
         """
-        is_needed = self._has_unannounced_work and self._is_shared()
-        return min(self._interval, SHARED_POLL_SECONDS) if is_needed else self._interval
+        polls_for_standbys = self._has_unannounced_work and self._is_shared()
+        return min(self._interval, SHARED_POLL_SECONDS) if polls_for_standbys else self._interval
 
     def _left_of(self, seconds: float) -> float:
         """Return how much is left of a pause that counts from the round's start and lasts at most `interval`."""

@@ -188,12 +188,12 @@ class Relay:
                         self._table.refresh_bookmark()
                         # `is_poll`: the relay listens for notifications, and none came during its last wait.
                         is_quiet = wake_ups.is_poll and self._is_quiet()
-                        done = self._skip_round() if is_quiet else self.run_once()
-                        is_unreachable = self._outage.is_detected and not done.sent
+                        result = self._skip_round() if is_quiet else self.run_once()
+                        is_unreachable = self._outage.is_detected and not result.sent
                         if not is_unreachable:
-                            report(done)
-                            turns.end_round(has_sent=done.sent > 0)
-                        self._update_listening(wake_ups, turns, done)
+                            report(result)
+                            turns.end_round(has_sent=result.sent > 0)
+                        self._update_listening(wake_ups, turns, result)
                         has_more_to_prune = not turns.is_standby and self._prune_if_due(kept)
                 except (OrbitError, DatabaseError) as error:
                     # The entries stay PENDING, and are sent once the cause of the error is fixed.
@@ -211,12 +211,12 @@ class Relay:
                     continue
                 if turns.is_standby:
                     continue
-                made_progress = done.seen > done.later
-                is_backlog = made_progress and done.seen >= self._batch
-                if has_more_to_prune or done.has_more_to_erase or done.has_open_cancels or is_backlog:
+                made_progress = result.seen > result.later
+                is_backlog = made_progress and result.seen >= self._batch
+                if has_more_to_prune or result.has_more_to_erase or result.has_open_cancels or is_backlog:
                     continue
                 if made_progress:
-                    pacer.wait_after_work(may_have_more=done.may_have_more)
+                    pacer.wait_after_work(may_have_more=result.may_have_more)
                 else:
                     # A quiet relay can poll less often, but it must still wake up to renew its lease.
                     quiet_seconds = min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0
@@ -242,9 +242,9 @@ class Relay:
         self._outage.begin_round()
         return RoundResult()
 
-    def _update_listening(self, wake_ups: Announcements, turns: Turns, done: RoundResult) -> None:
+    def _update_listening(self, wake_ups: Announcements, turns: Turns, result: RoundResult) -> None:
         """Note whether the round found new work, and listen for notifications only while holding the lease."""
-        if done.seen and not self._is_retrying:
+        if result.seen and not self._is_retrying:
             wake_ups.record_new_work()
         if turns.is_holder:
             wake_ups.subscribe()
@@ -261,11 +261,11 @@ class Relay:
 
     def catch_up(self) -> bool:
         """Do one round of `run`, and return whether it sent or pruned. Raises OrbitError, also in an outage."""
-        done = self.run_once()
-        if self._outage.is_detected and done.later and not done.sent:
+        result = self.run_once()
+        if self._outage.is_detected and result.later and not result.sent:
             raise OrbitError("the outbox cannot be sent, because Orbit is unavailable")
         has_more_to_prune = self._prune_if_due(None)
-        return has_more_to_prune or done.sent + done.refused > 0 or done.has_open_cancels
+        return has_more_to_prune or result.sent + result.refused > 0 or result.has_open_cancels
 
     def erase_ended(self) -> None:
         """Erase the arguments of every sensitive task that has ended, without waiting. Raises OrbitError."""
@@ -319,23 +319,23 @@ class Relay:
         work = self._find_work()
         entries = self._batch_of(work)
         self._is_retrying = bool(entries) and all(entry.attempts for entry in entries)
-        done = RoundResult(seen=len(entries))
+        result = RoundResult(seen=len(entries))
         # Each `choose` can replace entries: with the oldest of their sequence, and with the next of their debounce
         # group. `followers` are newer entries of those groups, which had to wait until the chosen ones were sent.
         in_sequence_order = self._sequences.choose(entries)
         choice = self._debounce_groups.choose(in_sequence_order)
-        self._send(choice.entries, done)
-        self._send(self._debounce_groups.followers(choice), done)
-        recorded = done.sent + done.refused + done.later
-        done.seen = max(done.seen, recorded)
-        done.may_have_more = work.has_commands or bool(choice.waiting) or recorded < len(work.entries)
+        self._send(choice.entries, result)
+        self._send(self._debounce_groups.followers(choice), result)
+        recorded = result.sent + result.refused + result.later
+        result.seen = max(result.seen, recorded)
+        result.may_have_more = work.has_commands or bool(choice.waiting) or recorded < len(work.entries)
         if work.has_commands:
-            done._count(self._commands.deliver_due(self._outage))
+            result._count(self._commands.deliver_due(self._outage))
         if work.has_erasures and not self._outage.is_detected:  # The flag also stands for changes of schedules.
-            done._count(self._commands.change_schedules(self._outage))
+            result._count(self._commands.change_schedules(self._outage))
         if work.has_erasures and not self._outage.is_detected:  # The step above may have detected an outage.
-            done.has_more_to_erase = self._erase_due()
-        return done
+            result.has_more_to_erase = self._erase_due()
+        return result
 
     def _erase_due(self) -> bool:
         """Erase the arguments of sensitive tasks that have ended, if a check is due. Return whether more are due."""
@@ -394,7 +394,7 @@ class Relay:
             return NewerTask.UNREACHABLE if is_outage else NewerTask.UNREADABLE
         return NewerTask.MAY_HAVE_STARTED if task.ended or task.attempts else NewerTask.NOT_STARTED
 
-    def _send(self, entries: Sequence[DueEntry], done: RoundResult) -> None:
+    def _send(self, entries: Sequence[DueEntry], result: RoundResult) -> None:
         """Submit the entries, and record every outcome that is known, even if Orbit then rejects the credential."""
         if not entries:
             return
@@ -413,9 +413,9 @@ class Relay:
             too_old.record_outcomes(connections[self._entries.db], outcomes)
         self._sequences.remove_sent(changes)  # Sent entries give up their places in their sequences.
         states = [change.get("state") for change in changes.values()]
-        done.sent += states.count(_SENT)
-        done.refused += states.count(_REFUSED)
-        done.later += states.count(None)  # The changes of a postponed entry set no state.
+        result.sent += states.count(_SENT)
+        result.refused += states.count(_REFUSED)
+        result.later += states.count(None)  # The changes of a postponed entry set no state.
 
     def _submit(self, entries: Sequence[DueEntry]) -> Iterator[tuple[DueEntry, Changes]]:
         """Yield each entry with the changes that record its outcome, except those that wait in their sequences."""

@@ -1,10 +1,10 @@
 """Sends the tasks of an App through the outbox of a Django project (`Config(outbox=True)`).
 
-`orbit_sdk.app` calls the class methods of `OutboxHandle` to write and find such tasks. Its instances are the handles
-that the caller gets.
+`orbit_sdk.app` does not depend on Django, so `apps.py` registers the class `OutboxHandle` as its `OutboxWriter`.
+`orbit_sdk.app.sending` then calls the class methods and static methods, to write and find tasks.
 
-The base class `TaskHandle` reads and controls a task through `_reader`, `_control` and `_in_thread`, which are
-overridden here. A sent entry is eventually *pruned*: a relay deletes it from the outbox.
+The instances are the handles that the caller gets. A handle reads the task's outbox entry until a relay has sent it,
+and then asks Orbit, as its base class does. It must also work after a relay has *pruned* (deleted) the sent entry.
 """
 
 from collections.abc import Callable, Sequence
@@ -72,8 +72,8 @@ class OutboxHandle(TaskHandle[Any]):
         except outbox.OutboxConflict as conflict:
             if conflict.entry is None:  # The key is taken by an entry of another destination.
                 raise
-            # A deploy may have changed the options with which the task is declared, its `definition`. This raises the
-            # conflict again, unless the calls differ only in those options.
+            # `definition` tells the options of the task's decorator from those of this call. A deploy may have changed
+            # the decorator since the first call, so the conflict is raised again only if the calls differ otherwise.
             outbox.require_same_call(conflict.entry, [task], definition)
             created = False
         return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
@@ -120,10 +120,12 @@ class OutboxHandle(TaskHandle[Any]):
 
     @staticmethod
     def write_schedule_change(name: str, change: ScheduleChange) -> None:
+        """Store the change of a schedule in the current transaction, for a relay to deliver."""
         schedule_changes.store(name, change)
 
     @staticmethod
     async def in_database_thread(function: Callable[[], T]) -> T:
+        """Run a blocking function for async code, in the thread that has the caller's database connection."""
         return await sync_to_async(function)()
 
     def __repr__(self) -> str:
@@ -146,11 +148,13 @@ class OutboxHandle(TaskHandle[Any]):
 
     @property
     def state(self) -> TaskState:
+        """The task's state. It comes from the outbox entry until Orbit has the task."""
         entry = outbox.find(self.reference)
         state_in_outbox = None if entry is None else _state_before_sending(entry)
         return state_in_outbox or super().state
 
     def get(self, timeout: float | None = None) -> Any:
+        """Wait until the task has been sent, and then for its result. `timeout` covers both waits."""
         slot_waits.warn_if_in_task(timeout)
         try:
             _, seconds_left = self._wait_until_sent(timeout)
@@ -192,16 +196,21 @@ class OutboxHandle(TaskHandle[Any]):
         return self.project_client() or self._app.client
 
     def _reader(self) -> TaskReader:
-        """Return the reader of the project's main backend, unless the App has its own client."""
+        """Return the object through which the base class reads the task.
+
+        It is the reader of the project's main backend, unless the App has its own client.
+        """
         if self._app.has_own_client:
             return super()._reader()
         main_backend = next(iter(orbit_backends().values()), None)
         return super()._reader() if main_backend is None else main_backend.reader
 
     def _control(self) -> Control:
+        """Return the object to which the base class passes cancels and signals. It stores them in the outbox."""
         return OutboxControl(self.reference, lambda: self._client, destination_of(None))
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
+        """Run the blocking part of the base class's async methods."""
         return await self.in_database_thread(function)
 
 

@@ -1,9 +1,13 @@
 """Writes many submissions to the outbox with few statements, all or none.
 
-`add_many` serves bulk enqueues, and `add_new` is the fast path of a single `enqueue()`. Both insert with plain SQL.
+Saving a model instance for each call of a bulk enqueue would be slow, so `add_many` inserts with plain SQL:
 
-An entry's *key* is its idempotency key, and its *request* is the submission as JSON. `alias` names a database, and
-`backend` an alias in TASKS. The module `entries` is imported as `outbox`.
+1. It reads the entries that already have one of the idempotency keys.
+2. It inserts the other entries. If a concurrent transaction takes a key meanwhile, it inserts them one by one.
+3. It checks that each key that was taken stands for the same call, and raises OutboxConflict otherwise.
+
+`add_new` uses the same INSERT for a single `enqueue()`. The argument `alias` names a database, and `backend` an alias
+in TASKS.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -48,9 +52,9 @@ _ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.valu
 class NewEntry(NamedTuple):
     """An entry to write. `is_new` is true for a generated key, which cannot be in the outbox yet."""
 
-    key: str
+    key: str  # the idempotency key
     is_new: bool
-    request: str
+    request: str  # the submission as JSON
     priority: int
     keys: EntryKeys = NO_KEYS  # the columns `fairness_hash` and `burst` (the debounce group); unrelated to `key`
     due_at: datetime | None = None  # by default, the time of the write
@@ -112,7 +116,7 @@ def add_many(
         for index, entry in enumerate(entries):
             existing = existing_by_key.get(entry.key)
             repeats_key_in_batch = first_with_key[entry.key] is not entry
-            if existing is None and repeats_key_in_batch:
+            if existing is None and repeats_key_in_batch:  # It is compared with the batch's first call with that key.
                 existing = _model(first_with_key[entry.key], destination, now)
             if existing is not None:
                 try:
@@ -204,7 +208,7 @@ def _insert_unless_taken(
         models = [_model(entry, destination, now) for entry in ordered]
         for model in models:
             stored = outbox.get_or_insert(model, alias)
-            if stored is not model:  # `get_or_insert` returns its argument only if it inserted that.
+            if stored is not model:  # Otherwise `get_or_insert` has inserted the model.
                 taken[model.key] = stored
     last_key_by_group = {
         entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken
@@ -217,11 +221,13 @@ def _insert_unless_taken(
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
     """Sort the entries by the digests of their keys, so that transactions that insert the same keys do not deadlock.
 
-    Sorting means that the rows' IDs no longer follow the order of the calls. So the entries get due times that are a
-    microsecond apart, which make relays send them in the original order.
+    Without a common order, one transaction could insert A and wait for B, while another inserts B and waits for A.
 
-    The order of a sequence does depend on the IDs. Its calls are therefore sorted by their common sequence key, which
-    keeps them together and in order.
+    After sorting, the rows' IDs no longer follow the order of the calls. Relays send entries by due time, so the
+    entries get due times that are a microsecond apart, in the order of the calls.
+
+    Within a sequence, relays go by ID instead. All calls of a sequence are therefore sorted by its sequence key. The
+    sort is stable, so they stay in order.
     """
     timed = [
         entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))
@@ -231,10 +237,10 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 
 
 def _supersede_overtaking(inserted: Sequence[NewEntry], last_key_by_group: Mapping[str, str], alias: str) -> None:
-    """Supersede the entries that were inserted after the last call of their debounce group.
+    """Mark entries as superseded if they were inserted after the last call of their debounce group.
 
-    Relays let the highest ID win, but `_in_lock_order` can give an earlier call a higher ID. `last_key_by_group` has the key
-    of each group's last call.
+    The last call of a group must win, and relays take the entry with the highest ID for that call. But `_in_lock_order`
+    can give an earlier call a higher ID, which would then run instead.
     """
     inserted_keys: set[str] = set()
     for entry in inserted:
@@ -292,6 +298,7 @@ def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
 
 
 def _model(entry: NewEntry, destination: str, now: datetime) -> OutboxEntry:
+    """Return the entry as an unsaved model instance."""
     model = outbox.new_entry(entry.key, entry.request, entry.priority, destination, now, entry.keys)
     model.next_attempt_at = entry.due_at or now
     return model

@@ -1,8 +1,11 @@
 """Stores the cancels of several tasks with three statements, in the caller's transaction.
 
-`find_entries` reads the tasks' outbox entries. `store` gives the unsent ones the state REFUSED and the error code
-CANCELING, so that no relay sends them. It also inserts a cancel command for each task, which a relay delivers. Callers
-pass at most `CANCELS_MAX` (`shared/outbox/commands.py`) tasks at a time.
+A caller first reads the tasks' outbox entries with `find_entries`, and passes them to `store`. That function gives the
+unsent entries the state REFUSED and the error code CANCELING, so that no relay sends them. It also inserts a cancel
+command for each task, which a relay delivers. Even an unsent entry needs a command, because a relay may be sending it
+at this moment.
+
+Callers pass at most `CANCELS_MAX` (`shared/outbox/commands.py`) tasks at a time.
 """
 
 from collections.abc import Collection, Mapping
@@ -20,8 +23,8 @@ from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.statements import by_index, id_list
 from orbit_sdk.shared.outbox.table import COMMAND_TABLE, ENTRY_TABLE
 
-# Sent by `store`, whose plain SQL sends no `post_save`. The sender is the connection, and the arguments are the
-# commands' `references` and `created_at`.
+# Tells `atomic/holds.py` about new commands, because the plain SQL of `store` sends no `post_save`. The sender is the
+# connection, and the arguments are the commands' `references` and `created_at`.
 stored = Signal()
 
 
@@ -86,9 +89,9 @@ def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload 
     due_at = connection.ops.adapt_datetimefield_value(due_time_of_command(connection.alias, created_at))
     shared_values = (encode_text(reason), due_at, now)
     with connection.cursor() as cursor:
-        # `by_index` gives the entries' table with a hint to use the primary key. IS TRUE keeps the planner from
-        # choosing an index by state instead.
         if unsent_ids:
+            # `by_index` gives the entries' table with a hint to use the primary key. IS TRUE keeps the planner from
+            # choosing an index by state instead.
             cursor.execute(
                 f"UPDATE {by_index(connection, 'PRIMARY')}"
                 " SET state = 'REFUSED', error_code = %s, error_message = %s, updated_at = %s"

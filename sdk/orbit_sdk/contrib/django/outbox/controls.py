@@ -28,10 +28,13 @@ _log = logging.getLogger("orbit_sdk.outbox")
 
 
 class OutboxControl:
-    """Stores each request as a command that a relay delivers.
+    """Cancels and signals one task, for the methods of its result or handle. It implements `Control`.
 
-    Outside a transaction, a command for a task that Orbit has is also delivered at once, so that the caller gets the
-    answer. `client` is called only then, because a web process may have no credentials.
+    Each request is stored as a command that a relay delivers. If there is no open transaction and Orbit has the task,
+    the command is also delivered at once, so that the caller gets Orbit's answer.
+
+    `client` returns the client for that delivery. It is called only when needed, because a web process may have no
+    credentials.
     """
 
     def __init__(self, reference: str, client: Callable[[], OrbitClient], destination: str = MAIN) -> None:
@@ -44,6 +47,7 @@ class OutboxControl:
         return self._cancel(reason)
 
     def cancel_tree(self, reason: str | None) -> Task | None:
+        """Cancel the task together with its descendants."""
         return self._cancel(tree_cancels.payload_of(reason))
 
     def _cancel(self, payload: str | tree_cancels.Payload | None) -> Task | None:
@@ -129,7 +133,11 @@ class OutboxControl:
         )
 
     def _deliver_now(self, entry: OutboxEntry | cancels.Entry | None, command: OutboxCommand) -> Task | None:
-        """Deliver the command if it is committed and nothing has to be sent before it. Raises Orbit's refusal."""
+        """Deliver the command if possible, and return the task if it was a cancel. Raises Orbit's refusal.
+
+        It returns None and leaves the command to a relay if the command is uncommitted, if the task's entry or an
+        earlier command must be sent first, or if the delivery fails in a way that may be temporary.
+        """
         if not self._is_autocommit() or _is_unsent(entry) or self._has_pending_before(command):
             wake_relay_on_commit(self._alias, command.destination)
             return None
@@ -138,7 +146,7 @@ class OutboxControl:
         except OrbitError as error:
             # PermissionDenied is not final here, because a relay's credential may allow what this process's does not.
             is_permanent = isinstance(error, PERMANENT) and not isinstance(error, PermissionDenied)
-            if is_permanent and not needs_upgrade(error):
+            if is_permanent and not needs_upgrade(error):  # The caller gets the refusal, so no relay must try again.
                 self._commands.filter(pk=command.pk).delete()
                 raise
             _log.info("A relay will deliver %s, because this process cannot: %s", command, error)

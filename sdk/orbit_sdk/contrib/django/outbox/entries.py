@@ -1,14 +1,19 @@
 """Writes, finds and retries outbox entries. An entry is the row that stores one submission for a relay to send.
 
-The backend and the App handles call this module in the caller's transaction. An entry's *key* is its idempotency key,
-its *reference* is the start of the key's digest and serves as the result's ID, and its *request* is the submission as
-JSON. Its *destination* says which relay sends it (see `destinations`).
+The backend and the App handles call this module in the caller's transaction. It has four parts:
 
-`alias` and `using` name a database, and `backend` an alias in TASKS.
+1. Writing. `get_or_add` stores the submission as JSON (the *request*) under an idempotency key (the *key*).
+2. Repeated keys. If the key is taken, `require_same` and `require_same_call` tell a repeated call from a conflict.
+3. Reading. `find` looks an entry up by its reference, which is the start of the key's digest, and `wait_until_sent`
+   waits for a relay to send it.
+4. Resending. `retry` makes an entry pending again after Orbit has refused it.
 
-An entry that Orbit has refused is REFUSED, and has Orbit's error code. If it only waits for a newer relay or server,
-`is_refused` is false nevertheless. An entry that was canceled before it was sent is REFUSED too. Its code is CANCELING
-until a relay has delivered the cancel, and then CANCELED, or CANCEL_REFUSED if the relay lacked the permission.
+The state REFUSED does not always mean that Orbit has refused an entry for good. An entry that was canceled before it
+was sent has that state too. Its error code is CANCELING until a relay has delivered the cancel, and then CANCELED, or
+CANCEL_REFUSED if the relay lacked the permission. A REFUSED entry may also just wait for a newer relay or server, and
+`is_refused` is then false.
+
+The arguments `alias` and `using` name a database, and `backend` an alias in TASKS.
 """
 
 import hashlib
@@ -190,9 +195,11 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
 def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
     """Raise OutboxConflict unless the stored entry is the same call as one of `forms`.
 
-    `forms` are the submissions that mean the same call, beginning with the call as it was made. Options that come from
-    the task's `definition` are ignored, because a deploy may have changed them. The error names only the members that
-    cause the conflict.
+    One call can be encoded in several ways, for example by different releases. `forms` has these submissions, beginning
+    with the call as it was made now.
+
+    `definition` says which options the call has set itself. The other options come from the task's decorator, and may
+    differ, because a deploy may have changed the decorator since the entry was written.
     """
     differences = []
     for task in forms:
@@ -200,8 +207,15 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
             if not different:
                 return
             differences.append(different)
-    closest = min(differences, key=len)  # the comparison with the fewest differences
-    causes = set(closest)
+    raise _conflict(stored, _members_to_report(differences, definition)) from None
+
+
+def _members_to_report(differences: list[list[str]], definition: Definition | None) -> list[str]:
+    """Choose the request's members that an OutboxConflict names: those of the comparison that came closest.
+
+    `differences` has the members that differ in each comparison, beginning with the exact one.
+    """
+    causes = set(min(differences, key=len))
     # `explains` says whether the named members come from the task's definition, and not from the call.
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
@@ -209,7 +223,7 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
         # A Django task's priority is also in its payload. The closest comparison may see it differ only there, but
         # the error should name the priority too.
         causes.add("priority")
-    raise _conflict(stored, sorted(causes)) from None
+    return sorted(causes)
 
 
 def _conflict(stored: OutboxEntry, different: list[str]) -> OutboxConflict:
@@ -245,19 +259,22 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
 
 
 def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
-    """Return the forms that `task` could have had with the priority of the `original` call.
+    """Return copies of `task` that have the priority of the `original` call, so that the two can be compared.
 
-    A Django task's priority is also in its payload. If the original payload was erased, there is one form for each
-    Django priority that maps to the original's level in Orbit.
+    A Django task has its priority twice: Orbit's priority is in the submission, and Django's is in the payload. A
+    deploy that changes the priority in the decorator therefore changes the payload too, which must not count as a
+    conflict.
     """
-    if "priority" not in task.payload:
+    if "priority" not in task.payload:  # It is not a Django task.
         return [task]
     priorities: list[object]
-    if not definition.explains(["priority"]):
+    if not definition.explains(["priority"]):  # The call has set the priority itself, so a difference counts.
         priorities = [task.payload["priority"]]
     elif isinstance(original.payload, dict):
         priorities = [original.payload.get("priority")]
-    else:  # Django's priorities range from -100 to 100.
+    else:
+        # The original payload was sensitive, and only its digest is left. So try each of Django's priorities that
+        # could have led to the original's priority in Orbit.
         priorities = [priority for priority in range(-100, 101) if original.priority in possible_levels(priority)]
     return [
         replace(task, priority=original.priority, payload={**task.payload, "priority": priority})
@@ -266,7 +283,7 @@ def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Defini
 
 
 def sending_priority(task: SubmitTask) -> int:
-    """Return the task's priority, limited so that it fits the column. Orbit refuses an invalid one later."""
+    """Return the priority by which relays order the entry. An invalid one is made to fit, and Orbit refuses it."""
     if not isinstance(task.priority, int):
         return 0
     return max(-AGED_PRIORITY_MAX, min(task.priority, AGED_PRIORITY_MAX))
@@ -413,8 +430,8 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
     refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
-    # A debounced entry that a newer call has superseded is REFUSED too, and must stay so. Such entries have the hash
-    # BEFORE_ALL_KEYS, so this condition excludes them in a way that can use an index.
+    # A debounced entry that a newer call has replaced is REFUSED too, and must stay so. It has the lowest possible
+    # `fairness_hash`, BEFORE_ALL_KEYS, so this condition excludes it in a way that can use an index.
     refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)
     count = refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
     if count:
@@ -449,4 +466,5 @@ def decode_request(text: str) -> SubmitTask:
 
 
 def digest_of(key: str) -> str:
+    """Return the value of the column `key_digest`, by which an entry's idempotency key is looked up."""
     return hashlib.sha256(key.encode()).hexdigest()

@@ -1,4 +1,9 @@
-"""Stores the change of a schedule in the current transaction, as a command that a relay delivers."""
+"""Stores the change of a schedule in the current transaction, as a command that a relay delivers.
+
+During an upgrade, a relay of 1.8.0 may refuse a change because it does not know tags or sequences. A newer relay then
+sends the change again, but must not do so if the schedule has been changed once more since. So such a change is marked
+as the schedule's latest, the next change removes the mark, and only a marked change is sent again.
+"""
 
 import json
 
@@ -25,7 +30,6 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
     reference = entries.digest_of(f"schedule\0{name}")[:32]
     payload = json.dumps({"deleted": change.deleted, "times": change.times, "request": request})
     if change.task is not None and (change.task.tags or change.task.sequence_key):
-        # A relay of 1.8.0 refuses these options, and a newer relay sends a refused change again only if it is marked.
         # The mark, LATEST_CHANGE, is the start of a JSON object with the extra member `"latest": true`.
         payload = LATEST_CHANGE + payload.removeprefix("{")
     _supersede_earlier(alias, destination, reference, change.name)
@@ -43,10 +47,7 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
 
 
 def _supersede_earlier(alias: str, destination: str, reference: str, plan_name: str) -> None:
-    """Remove the mark LATEST_CHANGE from the schedule's stored changes.
-
-    A marked change is sent again after an old relay has refused it, which would undo the new change.
-    """
+    """Remove the mark from the schedule's stored changes, so that resending one cannot undo the new change."""
     entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
     commands = OutboxCommand.objects.using(alias)
     for earlier in commands.filter(reference=reference, name=plan_name, payload__startswith=LATEST_CHANGE):

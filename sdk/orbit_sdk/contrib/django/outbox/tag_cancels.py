@@ -1,11 +1,12 @@
 """Cancels all tasks with a tag through the outbox.
 
-It stores a cancel for each task that has the tag now, in the outbox or in Orbit, so that tasks that get the tag later
-are unaffected without any comparison of times.
+It stores a cancel for each task that has the tag now, in the outbox or in Orbit. Tasks that get the tag later are thus
+unaffected, without any comparison of times.
 
-A *follow-up* is an `on_failure` or `on_settled` call. It inherits the tags of the task that caused it,
-and its key contains that task's ID. The follow-ups of canceled tasks are spared, so that repeating a cancel does
-not cancel what the first one has caused.
+Most of this module serves one exception. Canceling a task can enqueue its follow-up task (`on_failure` or
+`on_settled`), which inherits the tag. If the cancel is then repeated, it would cancel that follow-up too. So the
+follow-ups of canceled tasks are spared. They are recognized by their idempotency key, which contains the ID of the task
+that caused them, and which their outbox entry has.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -36,31 +37,34 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
     alias = entries.database()
     with transaction.atomic(using=alias):
         entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
-        tagged_entries = UnsentEntries(tag, destination)
-        # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
-        unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)
-        parent_id_by_task = reader.cancelable_with_tag(tag)  # the parent's ID or None, by task ID
-
-        calls = [(key, "") for key in unsent_keys]  # pairs of a key and a task ID, which an unsent entry lacks
-        calls += _sent_follow_ups(reader, tagged_entries, tag, destination, parent_id_by_task)
-        spared = _caused_by_cancels(
-            reader, tag, calls=calls, among={*parent_id_by_task, *parent_id_by_task.values(), *unsent_by_reference}
-        )
-
-        # A child needs no cancel of its own: it is canceled or spared together with its parent.
-        handled_parents = {*parent_id_by_task, *spared}
-        topmost = {
-            task_id: None for task_id in sorted(parent_id_by_task) if parent_id_by_task[task_id] not in handled_parents
-        }
-        # Each task ID or reference to cancel, with its unsent entry or None.
-        candidates = {**topmost, **unsent_by_reference}
-        targets = [(target, entry) for target, entry in candidates.items() if target not in spared]
-
+        targets = _find_targets(reader, tag, destination)
         payload = tree_cancels.payload_of(reason)
         # With this scope, a task's descendants are canceled even if the task itself has become UNKNOWN meanwhile.
         payload["tree"]["scope"] = "TAGGED"
         for first in range(0, len(targets), CANCELS_MAX):
             cancels.store(dict(targets[first : first + CANCELS_MAX]), payload, destination)
+
+
+def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, cancels.Entry | None]]:
+    """Return what needs a cancel: each task ID in Orbit with None, and each unsent entry with its reference."""
+    tagged_entries = UnsentEntries(tag, destination)
+    # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
+    unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)
+    parent_id_by_task = reader.cancelable_with_tag(tag)  # The parent's ID is None for a task that is not a child.
+
+    calls = [(key, "") for key in unsent_keys]  # pairs of a key and a task ID, which an unsent entry lacks
+    calls += _sent_follow_ups(reader, tagged_entries, tag, destination, parent_id_by_task)
+    affected = {*parent_id_by_task, *parent_id_by_task.values(), *unsent_by_reference}
+    spared = _caused_by_cancels(reader, tag, calls=calls, among=affected)
+
+    # A child needs no cancel of its own: it is canceled or spared together with its parent.
+    handled_parents = {*parent_id_by_task, *spared}
+    candidates: dict[str, cancels.Entry | None] = {}
+    for task_id in sorted(parent_id_by_task):
+        if parent_id_by_task[task_id] not in handled_parents:
+            candidates[task_id] = None
+    candidates.update(unsent_by_reference)
+    return [(target, entry) for target, entry in candidates.items() if target not in spared]
 
 
 def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, cancels.Entry]]:
@@ -80,17 +84,19 @@ def _sent_follow_ups(
     destination: str,
     parent_id_by_task: Mapping[str, str | None],
 ) -> list[tuple[str, str]]:
-    """Return the key and the task ID of each entry that may be a follow-up among Orbit's tasks with the tag.
+    """Return the key and the task ID of the entries that may be follow-ups among the tasks to cancel in Orbit.
 
-    `parent_id_by_task` maps the ID of each such task to that of its parent. The result includes every follow-up among the tasks
-    and their parents, and may include other entries. Usually the tag's entries are searched by their keys. If the tag
-    has many entries, it is cheaper to find the entry of each task.
+    The result includes every follow-up among those tasks and their parents, and may include other entries.
+
+    Usually it searches all entries with the tag for the keys of follow-ups. If the tag has many entries but only a few
+    tasks are unfinished, it is cheaper to look up the entry of each task.
     """
-    # Child tasks bypass the outbox, so only the top of a tree can have an entry. The candidates are the tasks without a
-    # parent, and the parents that are not keys of `parent_id_by_task` themselves.
-    top_ids = {
-        parent_id or task_id for task_id, parent_id in parent_id_by_task.items() if parent_id not in parent_id_by_task
-    }
+    # Child tasks bypass the outbox, so only the top of a tree can have an entry. That is either a task without a
+    # parent, or a parent that is not among the tasks to cancel, for example because it has finished.
+    top_ids = set()
+    for task_id, parent_id in parent_id_by_task.items():
+        if parent_id not in parent_id_by_task:
+            top_ids.add(parent_id or task_id)
     if not top_ids:
         return []
     if tagged_entries.has_more_entries_than(len(top_ids) * _ENTRIES_PER_TASK):

@@ -1,8 +1,11 @@
-"""Finds the unsent entries that have a tag, without reading all of the tag's entries or all unsent ones.
+"""Finds the unsent entries that have a tag, for a search or a cancel by tag.
 
-Either set can be large, and no index has their intersection. So the search reads growing parts of two indexes in turn,
-and stops when one of them ends: the index of tags, and some `ranges` of the entries' index by state. A caller passes
-one of the constants below as `ranges`. The ranges must contain every entry that meets the caller's `condition`.
+There is an index of entries by tag and one by state, but none by both, and either set can be large. A tag may have a
+million sent entries while ten entries are unsent, or ten entries while a million are unsent. The search therefore reads
+growing parts of both indexes in turn, and stops when one of them ends. It costs about as much as the smaller set.
+
+A caller passes the `condition` that the entries must meet, and the `ranges` of the index by state in which they lie.
+`ranges` is one of the two constants below, and must contain every entry that meets the condition.
 """
 
 from collections.abc import Iterator
@@ -20,8 +23,8 @@ FIRST_ROWS = 50  # how many rows the first read of each index takes
 GROWTH = 4  # Each further read takes this many times as many.
 IDS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
 
-# Ranges of the index `orbit_outbox_by_key`. An entry is superseded if a newer debounced call has replaced it. It is
-# then REFUSED, and has the lowest hash, BEFORE_ALL_KEYS. CURRENT has all unsent entries except those.
+# Ranges of `orbit_outbox_by_key`, the index by state. An entry is superseded if a newer debounced call has replaced it.
+# It is then REFUSED, and has the lowest hash, BEFORE_ALL_KEYS. CURRENT has all unsent entries that are not superseded.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
@@ -61,10 +64,14 @@ class UnsentEntries:
             yield matching.filter(pk__in=batch)
 
     def _ids(self, ranges: tuple[Q, ...], before: int | None) -> Iterator[int]:
-        """Yield the IDs of the tag's unsent entries below `before`, newest first, from whichever index ends sooner."""
+        """Yield the IDs of the tag's unsent entries below the ID `before`, newest first.
+
+        They are candidates, to which the caller still applies its condition.
+        """
         count = FIRST_ROWS
         tagged = self._newest if before is None else self._tagged_before(before, count)
         while True:
+            # First the next part of the tag's entries, and then equally many rows of the index by state.
             yield from (entry_id for entry_id, state in tagged if state in (OutboxState.PENDING, OutboxState.REFUSED))
             if len(tagged) < count:  # The tag has no further entries.
                 return

@@ -1,15 +1,15 @@
-"""Delivers the cancels, signals and changes of schedules that are stored next to the outbox, over HTTP.
+"""Delivers the outbox's commands to Orbit over HTTP: cancels, signals and changes of schedules.
 
-These rows are called *commands*. `orbit_sdk.shared.outbox.commands` and `bulk_cancels` have the rules of delivery, and
-`CommandRelay` supplies their requests and errors. The relay calls it in each round, and `OutboxControl` calls it to
-deliver one command at once.
+The relay calls `deliver_due` and `change_schedules` in its rounds. `OutboxControl` calls `deliver` for one command
+whose caller waits for the answer.
 
-A *placeholder* is a copy of a canceled entry's task that can never start. It is submitted to take the entry's
-idempotency key, so that Orbit cannot accept the original later.
+A server can read an outbox too, so the rules of delivery are in the shared base class `RoundDelivery`. It reads the due
+commands, sends them in order, and records the outcomes. For each request and each error, it calls one of the private
+methods of `CommandRelay`.
 
-The base class `RoundDelivery` provides `deliver_round`, `send`, `postpone` and `needs_upgrade`, and calls the private
-methods here. In an *outage*, this relay cannot reach Orbit. `Outage.explains` says whether an error is due to one, and
-records it if so.
+Canceling an entry that is still unsent takes an extra step, because a relay may be submitting it at that moment. The
+base class first submits a *placeholder*, a copy of the task that can never start, under the entry's idempotency key.
+Either the placeholder gets the key and Orbit can no longer accept the original, or the original has the key already.
 """
 
 import logging
@@ -74,10 +74,13 @@ class CommandRelay(RoundDelivery[Task]):
     """Delivers the commands of one database and destination. One that fails stays stored for a later round."""
 
     # The base class also runs in the server, which has other exception classes. These name the SDK's.
-    key_conflict, permission_denied = IdempotencyConflict, PermissionDenied
-    # Orbit checks the idempotency key before any other conflict, so another Conflict means that the key is free.
+    orbit_error = OrbitError
+    permanent_errors = PERMANENT
+    permission_denied = PermissionDenied
+    key_conflict = IdempotencyConflict
+    # If a placeholder gets one of these errors, Orbit does not have the original and would refuse it too. Orbit checks
+    # the idempotency key before any other conflict, so a Conflict of another kind shows that the key is free.
     unacceptable = (*_INVALID, Conflict)
-    orbit_error, permanent_errors = OrbitError, PERMANENT
 
     def __init__(self, client: OrbitClient, *, using: str, destination: str) -> None:
         self._client = client
@@ -89,7 +92,8 @@ class CommandRelay(RoundDelivery[Task]):
     def deliver_due(self, outage: Outage) -> Counter[str]:
         """Deliver a round of commands. Count their outcomes by state.
 
-        `outage` replaces this object's own, so that an outage is shared with the rest of the relay's round.
+        `outage` records whether the relay has failed to reach Orbit in this round. It replaces this object's own
+        record, so that one such failure ends the whole round.
         """
         self._outage = outage
         return self.deliver_round()
@@ -116,7 +120,8 @@ class CommandRelay(RoundDelivery[Task]):
             except OrbitError as error:
                 _log.warning("The schedule %s will be changed later: %s", change.name, error)
                 outcomes[OutboxState.PENDING] += 1
-                # With `attempts=0`, an unanswered request counts as an outage without a further check.
+                # If Orbit cannot be reached, the remaining changes would fail too. With `attempts=0`, any unanswered
+                # request counts as such an outage.
                 if outage.explains(error, attempts=0):
                     break
             else:
@@ -133,8 +138,10 @@ class CommandRelay(RoundDelivery[Task]):
         """Delete the commands that were refused before a moment."""
         commands.prune_refused(self._table, self._destination, self._table.moment(before))
 
+    # -- Hooks that the base class calls
+
     def _is_cut_off(self) -> bool:
-        """Return whether this round has detected an outage."""
+        """Return whether Orbit could not be reached in this round. The base class then ends the round."""
         return self._outage.is_detected
 
     def _describe(self, error: OrbitError) -> tuple[str, str]:
@@ -158,10 +165,14 @@ class CommandRelay(RoundDelivery[Task]):
         self.postpone(command, None if is_outage else delay, code, message)  # Without a delay, the command stays due.
 
     def _submit_placeholder(self, key: str, request: str) -> str:
+        """Submit the placeholder for an entry's request under the entry's key, and return the task's ID."""
         return self._client.submit_task(key, _placeholder(request)).task_id
 
     def _holder(self, key: str, request: str) -> str | None:
-        """Return the ID of the task that already has the key, or None if that task is another call."""
+        """Return the ID of the task that already has the key, or None if that task is another call.
+
+        The base class asks this after a placeholder was refused because its idempotency key is taken.
+        """
         # The key is taken, so submitting the original creates nothing and returns the existing task's receipt.
         original = decode_request(request)
         try:
@@ -172,17 +183,20 @@ class CommandRelay(RoundDelivery[Task]):
             return None if same_call is None else same_call.task_id
 
     def _find_task(self, reference: str) -> str:
+        """Ask Orbit for the ID of a task that has no entry in the outbox."""
         return self._client.get_task(reference).task_id
 
     def _signal(self, task_id: str, name: str, payload: str) -> None:
         DirectControl(self._client, task_id).signal(name, decode(payload, numbers=Numbers.LITERAL))
 
     def _cancel(self, task_id: str, payload: str) -> Task:
+        """Cancel one task. The command's `payload` has the reason, and says whether to include the descendants."""
         if is_tree(payload):
             return self._client.cancel_task_tree(task_id, reason=reason_in(payload))
         return DirectControl(self._client, task_id).cancel(decode(payload))
 
     def _unknown_field(self, name: str) -> Exception:
+        """Return the error for a command that a newer release has written, and this one cannot deliver."""
         return InvalidRequest(name, too_old.UNKNOWN_FIELD)
 
     def _not_found(self, message: str) -> Exception:
@@ -224,6 +238,7 @@ class _Handled:
 
 
 def _cancels_request(requests: Mapping[str, CancelRequest], *, with_scope: bool) -> Call[dict[str, CancelAnswer]]:
+    """Build the request that cancels several tasks. Without `with_scope`, it suits servers before 1.10."""
     tasks = []
     for task_id, request in requests.items():
         scope = {"scope": request.scope, "defer": request.defer} if with_scope else {}

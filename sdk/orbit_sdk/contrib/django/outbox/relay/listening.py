@@ -1,12 +1,17 @@
-"""Waits for wake-ups from this machine and for PostgreSQL's notifications, and judges whether they can be relied on.
+"""Waits between a relay's rounds until a new entry is announced, and judges whether announcements are reliable.
 
-The relay polls less often while every entry is announced. An entry is *missed* if only a poll found it, and the relay
-then keeps polling at the usual rate for DISTRUST_SECONDS. After a notification, a sender skips further ones for a short
-*silence* (see `outbox.wakeups`). A round that begins during a silence is therefore followed by another.
+A process that commits an entry *announces* it in two ways (see `outbox.wakeups`). It sends a datagram, the *wake-up*,
+which reaches only a relay on the same machine. On PostgreSQL it also sends a *notification* with NOTIFY. The base class
+`WakeUps` receives the wake-ups, and this module adds the notifications.
 
-A *wake-up* is a datagram, which the base class `WakeUps` receives on `_socket`. A *notification* is a NOTIFY. Either
-one *announces* an entry. A *round* is one pass of the relay over the outbox, and a *session* is the database driver's
-connection. Times are those of `time.monotonic()`, and minus infinity means never.
+After a notification, the sender skips further ones for a short time, its *silence*. Entries that are committed in that
+time go unannounced, so a round that begins during a silence is always followed by another.
+
+While every entry is announced, the relay can poll less often. But some writer may not notify, such as a process of an
+older release. If a poll finds an entry that nothing has announced, the entry counts as *missed*, and the relay polls at
+the usual rate for the next DISTRUST_SECONDS.
+
+The relay calls `clear` before each round, `record_new_work` and `subscribe` after it, and then `wait`.
 """
 
 import logging
@@ -31,7 +36,10 @@ OVERTAKEN_SECONDS = 0.05  # A poll can find an entry between its commit and its 
 
 
 class Announcements(WakeUps):
-    """The wake-ups of a relay. While it holds the lease, they include notifications on its thread's connection."""
+    """Receives a relay's wake-ups and, while the relay holds the lease, the notifications on its connection.
+
+    Times are those of `time.monotonic()`, and minus infinity means never.
+    """
 
     def __init__(self, using: str, destination: str) -> None:
         super().__init__(using, destination)
@@ -40,7 +48,7 @@ class Announcements(WakeUps):
         # A pooled session cannot listen, because the relay returns it to the pool between two polls.
         is_pooled = self._connection.settings_dict["OPTIONS"].get("pool")
         self._may_subscribe = uses_notifications(self._connection) and not is_pooled
-        self._session: Any = None  # on which a subscription was last tried
+        self._session: Any = None  # the driver's connection on which LISTEN was last tried
         self._subscription: notifications.Subscription | None = None
         self._stop_socket: socket.socket | None = None  # becomes readable when the relay must stop
         self._round_began_at = self._silence_ends_at = -math.inf
@@ -50,10 +58,15 @@ class Announcements(WakeUps):
         self._has_timed_out = False  # whether the last wait ended without an announcement
         self._follows_silence = False  # whether a sender may have skipped a notification during the last wait
         self._has_found_work = False  # whether a round has found new work since the subscription began
-        self.is_poll = False  # whether the relay is subscribed, and began this round only because a wait timed out
+        # Whether the relay listens for notifications, but began this round only because a wait timed out. The relay
+        # reads this, because such a round is probably empty and can often be skipped.
+        self.is_poll = False
 
     def are_reliable(self) -> bool:
-        """Return whether notifications arrive, and the entries that were found had been announced."""
+        """Return whether every new entry can be expected to be announced, so that the relay may poll less often.
+
+        That needs evidence: a notification has arrived, a round has found new work, and no entry was missed recently.
+        """
         has_heard = self._subscription is not None and self._subscription.received_at > -math.inf
         has_missed_recently = time.monotonic() < self._missed_at + DISTRUST_SECONDS
         return has_heard and self._has_found_work and not has_missed_recently
@@ -81,6 +94,7 @@ class Announcements(WakeUps):
             self._silence_ends_at = time.monotonic()
 
     def unsubscribe(self) -> None:
+        """Stop listening for notifications, as a relay does when it no longer holds the lease."""
         if self._subscription is not None:
             self._session = self._subscription = None
             self._connection.close()  # Unlike UNLISTEN, this cannot hang.
@@ -91,13 +105,17 @@ class Announcements(WakeUps):
         threading.Thread(target=_send_at_stop, args=(stopping, sender), name="orbit-relay-stop", daemon=True).start()
 
     def finish(self) -> None:
+        """Release what `watch` and `subscribe` have set up, when the relay stops."""
         if self._stop_socket is not None:
             self._stop_socket.close()
         self.unsubscribe()
 
     def wait(self, seconds: float, stopping: threading.Event) -> bool:
-        """Wait up to `seconds`. Return whether a wake-up arrived, or a sender's silence calls for another round."""
-        if self._stop_socket is None:
+        """Wait up to `seconds` for an announcement. Return whether there is a reason to expect new entries.
+
+        A sender's silence is such a reason too, because it may hide new entries.
+        """
+        if self._stop_socket is None:  # `watch` was not called, so only wake-ups count.
             return super().wait(seconds, stopping)
         self.listen()  # Take the socket for wake-ups, if no other relay on this machine has it.
         self._has_timed_out = False
@@ -112,17 +130,23 @@ class Announcements(WakeUps):
             if stopping.is_set() or remaining <= 0:
                 self._has_timed_out = True
                 return self._follows_silence
-            with selectors.DefaultSelector() as selector:
-                for source in (self._stop_socket, self._socket, self._subscription):
-                    if source is not None:
-                        selector.register(source, selectors.EVENT_READ)
-                if any(key.fileobj is self._socket for key, _ in selector.select(remaining)):
-                    break
+            if self._wait_for_datagram(remaining):
+                break
         return True
+
+    def _wait_for_datagram(self, seconds: float) -> bool:
+        """Return whether a wake-up arrives within `seconds`. A notification or a stop ends the wait early too."""
+        with selectors.DefaultSelector() as selector:
+            for source in (self._stop_socket, self._socket, self._subscription):  # `_socket` receives the wake-ups.
+                if source is not None:
+                    selector.register(source, selectors.EVENT_READ)
+            return any(key.fileobj is self._socket for key, _ in selector.select(seconds))
 
     def clear(self) -> bool:
         """Consume the waiting wake-ups at the start of a round, and return whether there were any."""
-        was_woken = super().clear() | self._receive()
+        had_wake_up = super().clear()
+        had_notification = self._receive()
+        was_woken = had_wake_up or had_notification
         self.is_poll = self._has_timed_out and not was_woken and self._subscription is not None
         self._round_began_at, self._has_timed_out = time.monotonic(), False
         return was_woken
@@ -150,8 +174,8 @@ class Announcements(WakeUps):
 
 def _send_at_stop(stopping: threading.Event, sender: socket.socket) -> None:
     """Write to the socket once `stopping` is set, which interrupts `Announcements.wait`."""
-    # A background job's event overrides `wait`, and assumes that the job does not hang while a call to it lasts. This
-    # thread waits all the time and would hide a hang, so it calls the base class's method.
+    # In a background job, `stopping` is a subclass of Event that takes a call of `wait` as proof that the job does not
+    # hang. This thread waits all the time and would hide a hang of the relay, so it calls the plain method.
     threading.Event.wait(stopping)
     with sender, suppress(OSError):  # The relay may have ended already.
         sender.send(b"\0", getattr(socket, "MSG_NOSIGNAL", 0))

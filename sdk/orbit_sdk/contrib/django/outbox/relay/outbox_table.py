@@ -1,16 +1,15 @@
-"""Runs the statements that the relay needs for every batch.
+"""Runs the relay's SQL on the outbox: it reads what is due, updates entries, and finds and deletes old ones.
 
-They are plain SQL, because building them with the ORM takes several times longer than running them, and because they
-need index hints: with stale statistics, MySQL treats a large table as a small one and scans it. PostgreSQL has no
-hints, and its statistics usually say that no entry is pending, so some conditions are hidden from its planner in
-subqueries such as `(SELECT 'PENDING')`.
+The statements are plain SQL, because building them with the ORM takes several times longer than running them. They must
+also stay fast when the outbox suddenly has a *backlog*, which is at least a full batch of due entries. The databases'
+statistics usually say that nothing is pending, so their planners would scan or sort the whole backlog. Much of this
+module prevents that:
 
-A *backlog* is at least a full batch of due entries. On PostgreSQL, an old snapshot keeps dead rows at the start of an
-index, and a *bookmark* is the place where the live ones begin (see `orbit_sdk.shared.bookmarks`).
-
-A *superseded* entry is one that a newer call of its debounce group has replaced. Its `fairness_hash` is
-BEFORE_ALL_KEYS, which is below every real hash. An *erasure* is a row in the table of commands that reminds a relay to
-erase a sensitive entry's arguments.
+- MySQL and SQLite get index hints.
+- PostgreSQL has no hints. Values are hidden from its planner in subqueries such as `(SELECT 'PENDING')`, so that it
+  cannot look them up in its statistics.
+- On PostgreSQL, a long transaction keeps the dead rows of sent entries at the start of the index. Reads then begin at a
+  bookmark behind those rows (see `orbit_sdk.shared.bookmarks`).
 """
 
 import logging
@@ -41,16 +40,17 @@ BOOKMARK_SECONDS = 1.0  # between two refreshes
 _USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
 _ENTRIES = "orbit_outbox_outboxentry"
-# MySQL may choose between these two indexes. Either can be the better one, because most
-# pending entries may be postponed, or belong to another destination.
+# MySQL may choose between these two indexes. The first is by due time, and is better if most pending entries are
+# postponed. The second is by destination and priority, and is better if most belong to another destination.
 _DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
-# For PostgreSQL. COALESCE rules out the indexes that have the destination, which leaves `orbit_outbox_due`.
+# Makes PostgreSQL read `orbit_outbox_due`, the index by due time. The other indexes include the destination, and
+# COALESCE keeps the planner from using that column.
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
-# True unless the entry of the command `c` is postponed, or was refused by Orbit. An entry that was canceled unsent
-# also has the state REFUSED, and the three error codes tell it apart. The test is `(SELECT …) IS NULL`,
-# because MariaDB can answer NOT EXISTS by reading all entries first.
+# A command has to wait while its entry is postponed or refused, because Orbit does not have its task. This is true if
+# the command `c` need not wait. The three error codes mark an entry that is REFUSED only because it was canceled.
+# The test is `(SELECT …) IS NULL`, because MariaDB can answer NOT EXISTS by reading all entries first.
 _ENTRY_IS_DECIDED_OR_DUE = (
     f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND CASE e.state WHEN 'PENDING' THEN e.next_attempt_at > %s"
     " WHEN 'REFUSED' THEN e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED') END) IS NULL"
@@ -82,19 +82,20 @@ class DueEntry(NamedTuple):
 
 
 class Work(NamedTuple):
-    """What is due. `has_commands` includes commands that wait for an entry that is due.
-
-    `has_keys` is true if the entries of a backlog differ in their queues or fairness keys.
-    """
+    """What one read has found due: the entries to send, and flags for the other steps of a round."""
 
     entries: list[DueEntry]
-    has_commands: bool
-    has_keys: bool
-    has_erasures: bool  # also true if only changes of schedules are due
+    has_commands: bool  # A cancel or signal is due. It counts even if its entry is due and must be sent first.
+    has_keys: bool  # There is a backlog, and its entries differ in their queues or fairness keys.
+    has_erasures: bool  # The erasure of a sensitive entry's arguments is due, or the change of a schedule.
 
 
 class OutboxTable(Table[DueEntry]):
-    """The entries and commands of one database and destination."""
+    """The entries and commands of one database and destination.
+
+    The relay calls the methods up to `find_backlog`. The shared rules for fairness, debounce groups, sequences and
+    pruning in `orbit_sdk.shared.outbox` call most of the others, through the protocol `Table`.
+    """
 
     def __init__(self, using: str, destination: str) -> None:
         self._using = using
@@ -140,7 +141,8 @@ class OutboxTable(Table[DueEntry]):
         elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
             pending = _PENDING_BY_AGE + self._after_bookmark()
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
-        # The entries differ in their queues or keys if the lowest hash is below the highest.
+        # `fairness_hash` combines an entry's queue and fairness key. The entries differ in those if the lowest hash is
+        # below the highest. BEFORE_ALL_KEYS is below every real hash, so the whole backlog is compared.
         keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
         return self._work(
             f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._limit_clause(limit)}",
@@ -149,28 +151,20 @@ class OutboxTable(Table[DueEntry]):
         )
 
     def _work(self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = ()) -> Work:
-        """Read the entries from `source`, and one more row, without an ID, that has the flags of `Work`.
+        """Read the due entries and the flags of `Work` with one statement.
 
-        `keys_differ` is the SQL for `has_keys`, and `key_values` are its parameters. From time to time, the extra row
-        also says whether an older relay has refused something for lack of an upgrade. Such rows are made pending, and
-        the read is repeated.
+        `source` is the query for the entries, from its table on. `keys_differ` is the SQL for the flag `has_keys`, and
+        `key_values` are its parameters. The flags come in one extra row that has no ID.
+
+        From time to time, a fourth flag says whether an older relay has refused rows only because they were too new for
+        it. Such rows are made pending again, and the read is repeated.
         """
         connection = connections[self._using]
         now = self.timestamp()
         started_at = time.monotonic()
         seeks_old_refusals = self.reopener.is_due
         any_refused, refused_values = self.reopener.condition() if seeks_old_refusals else ("FALSE", [])
-        columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
-        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures, FALSE AS has_old_refusals"
-        entries = f"(SELECT {columns}, {flags} FROM {source})"
-        # SQLite allows no parentheses around a part of a union, so it gets a subquery. The other databases do not,
-        # because MariaDB would store that subquery in a temporary table on disk.
-        if connection.vendor == "sqlite":
-            entries = f"SELECT * FROM {entries}"
-        commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
-        erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
-        flag_values = f"{commands}, {keys_differ}, {erasures}, {any_refused}"
-        statement = f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{flag_values}"
+        statement = self._work_statement(source, keys_differ, any_refused)
         entry_values = [self._destination, now]
         command_values = [self._destination, now, now]
         erasure_values = [self._destination, now]
@@ -187,6 +181,21 @@ class OutboxTable(Table[DueEntry]):
         if connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
             due = [entry._replace(attempts=int(entry.attempts)) for entry in due]
         return Work(due, bool(has_commands), bool(has_keys), bool(has_erasures))
+
+    def _work_statement(self, source: str, keys_differ: str, any_refused: str) -> str:
+        """Return the union of the entries and the row of flags. The flags are the last four columns of every row."""
+        connection = connections[self._using]
+        columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
+        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures, FALSE AS has_old_refusals"
+        entries = f"(SELECT {columns}, {flags} FROM {source})"
+        # SQLite allows no parentheses around a part of a union, so it gets a subquery. The other databases do not,
+        # because MariaDB would store that subquery in a temporary table on disk.
+        if connection.vendor == "sqlite":
+            entries = f"SELECT * FROM {entries}"
+        commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
+        erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
+        flag_values = f"{commands}, {keys_differ}, {erasures}, {any_refused}"
+        return f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{flag_values}"
 
     def still_pending(self, ids: Sequence[int]) -> list[DueEntry]:
         """Return those of the entries that are pending."""
@@ -209,11 +218,15 @@ class OutboxTable(Table[DueEntry]):
         return statements.burst_entries(connections[self._using], self._destination, burst, limit)
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
-        """Return the IDs of the entries that wait for cancels, and whether one of each entry's cancels is postponed."""
+        """Return the IDs of those entries that must wait for an earlier cancel in their queue.
+
+        Only cancels of unique or debounced tasks count. Each ID comes with whether one of its cancels is postponed.
+        """
         statement = behind_cancels_statement(self._by_index("PRIMARY"), ids)
         return self._rows(statement, [self.timestamp(), self._destination])
 
     def update_pending(self, changes: Mapping[int, Changes]) -> None:
+        """Set columns, by entry ID, in those of the entries that are still pending."""
         statements.update_pending(connections[self._using], changes)
 
     def update_untried(self, changes: Mapping[int, Changes]) -> None:
@@ -221,7 +234,10 @@ class OutboxTable(Table[DueEntry]):
         statements.update_pending(connections[self._using], changes, only_untried=True)
 
     def expired(self, before: datetime, limit: int, *, superseded: bool = False) -> list[int]:
-        """Return the IDs of the oldest entries that were sent before a moment, or of those that were superseded."""
+        """Return the IDs of the oldest entries that were sent before a moment.
+
+        With `superseded`, return instead the old entries that a newer call of their debounce group has replaced.
+        """
         table = self._on_mysql_by_index("orbit_outbox_due")
         if superseded:
             return self._superseded.expired(table, self._destination, before, limit)

@@ -1,11 +1,13 @@
-"""Decides when a relay without a backlog begins its next round.
+"""Decides when a relay without a backlog begins its next round, which is one pass over the outbox.
 
-Short pauses gather a stream of entries into batches. They count from the beginning of the previous round, so an entry
-that follows a quiet time is sent at once.
+A single entry should be sent at once, but a stream of entries should be sent in batches. So rounds are at least
+GATHER_SECONDS apart, and that pause counts from the beginning of the previous round. An entry that follows a quiet time
+does not wait.
 
-A *round* is one pass of the relay over the outbox. A *wake-up* is a message that *announces* a committed entry, and a
-*poll* is a round that begins without one. Of several instances' relays, one holds a lease and polls, and the others are
-*standbys*. GATHER_SECONDS is the least time between two rounds.
+A process that commits an entry *announces* it with a message, the *wake-up*. Some wake-ups do not reach the relay, so
+it also *polls*: it begins a round when a wait has timed out.
+
+The relay calls `begin_round`, and after the round either `wait_after_work` or `wait_for_work`.
 """
 
 import threading
@@ -25,8 +27,11 @@ SHARED_POLL_SECONDS = 0.05
 class Pacer:
     """Pauses one relay between its rounds.
 
-    `interval` is the usual time between polls, in seconds. `is_saturated` says that the worker has no free slot,
-    `is_shared` that other instances have relays too, and `is_announced` that a wake-up can be expected for every entry.
+    `interval` is the usual time between polls, in seconds. The three functions say whether:
+
+    - `is_saturated`: this process's worker has no free slot, so that a task could not start at once anyway.
+    - `is_shared`: other instances have relays too. Only the holder of a lease then polls, and the others stand by.
+    - `is_announced`: a wake-up can be expected for every entry.
     """
 
     def __init__(
@@ -45,8 +50,7 @@ class Pacer:
         self._is_shared = is_shared
         self._is_announced = is_announced
         self._began_at = 0.0  # when the latest round began, by the monotonic clock
-        # Whether the previous round sent something. An empty round is then expected, and must not delay the next entry.
-        self._follows_work = False
+        self._follows_work = False  # whether the previous round sent something
         self._was_woken = True  # whether a wake-up announced the current round
         self._was_idle = False  # whether the previous round achieved nothing
         self._has_unannounced_work = False  # whether a poll has ever found work for which no wake-up came
@@ -62,6 +66,8 @@ class Pacer:
         `quiet_seconds` is the time in which no stored row becomes due. If new rows are announced, no poll is needed
         during that time.
         """
+        # A wake-up that leads to an empty round is useless, except right after a round that sent something. That round
+        # may already have taken the announced entry.
         was_woken_in_vain = self._was_woken and not self._follows_work
         self._was_idle, self._follows_work = True, False
         seconds = max(self._interval, quiet_seconds) if self._is_announced() else self._poll_seconds()
@@ -77,7 +83,8 @@ class Pacer:
 
         `may_have_more` means that more rows may be due already. The pause then lasts at most GATHER_SECONDS.
         """
-        self._has_unannounced_work |= self._was_idle and not self._was_woken
+        was_found_by_poll = self._was_idle and not self._was_woken
+        self._has_unannounced_work |= was_found_by_poll
         self._was_idle, self._follows_work = False, True
         expects_wake_up = self._was_woken and not may_have_more
         self._was_woken = expects_wake_up and self._wake_ups.wait(self._poll_seconds(), self._stopping)

@@ -1,19 +1,18 @@
 """Sends outbox entries to Orbit in batches of up to 32, and deletes sent entries when they expire.
 
+`Relay.run` repeats *rounds*. A round (`run_once`) sends one batch of entries, delivers the stored cancels and signals,
+and erases the arguments of sensitive tasks that have ended. Of several instances' relays, the holder of a lease polls
+and the others stand by. A server can relay too, by the same rules (docs/internals/decisions/two-relays.md).
+
 An entry stays PENDING until its outcome is known. After a lost response, an unknown commit or a crash, it is sent again
-with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send
-one entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
+with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send one
+entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
 
-Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
-Queues and fairness keys share a full batch, the newest entry of a debounce group wins, and a sequence keeps its order
-(see `orbit_sdk.shared.outbox`).
+In a *backlog*, at least a full batch is due. Entries are then sent by priority, but every fourth batch takes those that
+have been due longest, so that none starves. Queues and fairness keys share such a batch (see
+`orbit_sdk.shared.outbox`).
 
-A *round* sends one batch, delivers the stored cancels and signals (see `command_relay`), and erases the arguments of
-sensitive tasks that have ended. Of several relays, the holder of a lease polls and the others stand by (`turns.py`).
-`orbit_project.serving.outboxes.relay` follows the same rules inside a server (docs/internals/decisions/two-relays.md).
-
-A *backlog* is at least a full batch of due entries. In an *outage*, this relay cannot reach Orbit: `Outage.explains`
-says whether an error is due to one, and records it for the rest of the round. `Changes` are new values for a row.
+In an *outage*, this relay cannot reach Orbit. It leaves its entries due, because another relay may succeed.
 """
 
 import itertools
@@ -136,8 +135,8 @@ class Relay:
         self._own_entries = self._entries.filter(destination=self._destination)
         self._table = OutboxTable(self._entries.db, self._destination)
         self._commands = CommandRelay(client, using=self._entries.db, destination=self._destination)
-        self._rotation = KeyRotation(self._table)
-        self._outage = Outage(client)
+        self._rotation = KeyRotation(self._table)  # lets queues and fairness keys take turns in a backlog
+        self._outage = Outage(client)  # Its `explains` says whether an error is due to an outage, and records that.
         self._debounce_groups = Bursts(self._table, self._read_newer_task)
         self._sequences = Sequences(self._table, lambda: connections[self._entries.db])
         self._pruner = Pruner(self._table, self._release, self._expire)
@@ -209,18 +208,21 @@ class Relay:
                     turns.record_failure()
                     stopping.wait(OUTAGE_SECONDS)
                     continue
-                if turns.is_standby:
-                    continue
-                made_progress = result.seen > result.later
-                is_backlog = made_progress and result.seen >= self._batch
-                if has_more_to_prune or result.has_more_to_erase or result.has_open_cancels or is_backlog:
-                    continue
-                if made_progress:
-                    pacer.wait_after_work(may_have_more=result.may_have_more)
-                else:
-                    # A quiet relay can poll less often, but it must still wake up to renew its lease.
-                    quiet_seconds = min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0
-                    pacer.wait_for_work(quiet_seconds)
+                if not turns.is_standby and not has_more_to_prune:
+                    self._pause_after(result, pacer, turns, interval, is_quiet=is_quiet)
+
+    def _pause_after(self, result: RoundResult, pacer: Pacer, turns: Turns, interval: float, *, is_quiet: bool) -> None:
+        """Wait until the next round should begin. There is no pause while more work is known to be due."""
+        made_progress = result.seen > result.later
+        is_backlog = made_progress and result.seen >= self._batch
+        if is_backlog or result.has_more_to_erase or result.has_open_cancels:
+            return
+        if made_progress:
+            pacer.wait_after_work(may_have_more=result.may_have_more)
+        else:
+            # A quiet relay can poll less often, but it must still wake up to renew its lease.
+            quiet_seconds = min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0
+            pacer.wait_for_work(quiet_seconds)
 
     def _is_quiet(self) -> bool:
         """Return whether nothing that is stored becomes due within QUIET_SECONDS, so that the round can be skipped.
@@ -260,7 +262,7 @@ class Relay:
         release_pooled_connections()
 
     def catch_up(self) -> bool:
-        """Do one round of `run`, and return whether it sent or pruned. Raises OrbitError, also in an outage."""
+        """Do one round for `--burst`, and return whether it got anywhere. Raises OrbitError, also in an outage."""
         result = self.run_once()
         if self._outage.is_detected and result.later and not result.sent:
             raise OrbitError("the outbox cannot be sent, because Orbit is unavailable")
@@ -290,7 +292,7 @@ class Relay:
         return has_more
 
     def _release(self, keys: Sequence[str]) -> Release:
-        """Ask Orbit which of these keys' entries can be deleted, because it no longer keeps their tasks."""
+        """Ask Orbit which of these keys' tasks it no longer keeps. The `Pruner` then deletes their entries."""
         release_pooled_connections()
         try:
             return self._client.call(post("/v1/outbox:release", {"keys": keys}, _read_release))
@@ -298,7 +300,7 @@ class Relay:
             return Release(None, [])
 
     def _expire(self, age: timedelta) -> bool:
-        """Delete one batch of entries that are older than `age`, and return whether there may be more."""
+        """Delete one batch of entries older than `age`, for the `Pruner`. Return whether there may be more."""
         before = timezone.now() - age
         sent_ids = self._table.expired(before, PRUNE_ENTRIES)
         deleted = self._delete_expired(sent_ids, before, PRUNE_ENTRIES)
@@ -311,8 +313,8 @@ class Relay:
     def run_once(self) -> RoundResult:
         """Do one round: send a batch of entries, deliver the due commands, and erase sensitive arguments.
 
-        An outage raises no OrbitError. It is raised by `before_round`, or if Orbit rejects the whole request, as it
-        does for a wrong credential.
+        Raises OrbitError if `before_round` does, or if Orbit rejects the whole request, as for a wrong credential. It
+        does not raise if Orbit cannot be reached.
         """
         self._before_round()
         self._outage.begin_round()
@@ -320,8 +322,8 @@ class Relay:
         entries = self._batch_of(work)
         self._is_retrying = bool(entries) and all(entry.attempts for entry in entries)
         result = RoundResult(seen=len(entries))
-        # Each `choose` can replace entries: with the oldest of their sequence, and with the next of their debounce
-        # group. `followers` are newer entries of those groups, which had to wait until the chosen ones were sent.
+        # A sequence must be sent from its oldest entry on, and a debounce group sends only one entry at a time. So each
+        # `choose` can replace entries. The `followers` are newer debounced entries that waited for the chosen ones.
         in_sequence_order = self._sequences.choose(entries)
         choice = self._debounce_groups.choose(in_sequence_order)
         self._send(choice.entries, result)
@@ -382,14 +384,18 @@ class Relay:
         return fitting
 
     def _read_newer_task(self, entry_id: int, task_id: str) -> NewerTask:
-        """Find out whether the task that was sent for a newer entry of the same debounce group has started."""
+        """Find out whether the task of a newer entry in the same debounce group has started, for `Bursts`.
+
+        The entry `entry_id` was committed late. If the newer task has started, it may have missed that transaction's
+        writes, so the late entry is still sent. Otherwise the late entry is superseded.
+        """
         try:
             task = self._client.get_task(task_id)
         except (NotFound, PermissionDenied):
             return NewerTask.MAY_HAVE_STARTED
         except OrbitError as error:
             _log.info("The outbox entry %s waits, because a newer task cannot be read: %s", entry_id, error)
-            # No column counts these failures. This number makes `explains` test at once whether Orbit answers at all.
+            # Failed reads are not counted. This number makes `explains` test at once whether Orbit answers at all.
             is_outage = self._outage.explains(error, attempts=ATTEMPTS_BEFORE_PROBE)
             return NewerTask.UNREACHABLE if is_outage else NewerTask.UNREADABLE
         return NewerTask.MAY_HAVE_STARTED if task.ended or task.attempts else NewerTask.NOT_STARTED
@@ -398,7 +404,7 @@ class Relay:
         """Submit the entries, and record every outcome that is known, even if Orbit then rejects the credential."""
         if not entries:
             return
-        changes: dict[int, Changes] = {}
+        changes: dict[int, Changes] = {}  # the new values of each entry's columns, by its ID
         try:
             # One request is usually enough. But sequences and debounce groups can replace the entries of a batch with
             # larger ones.

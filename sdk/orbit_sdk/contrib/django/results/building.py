@@ -1,8 +1,16 @@
-"""Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts.
+"""Builds the results of `django.tasks`.
 
-In this file, `task` is a Django task, and `row` is Orbit's record of one call, as the API returns it. An entry's
-*reference* is the id that `enqueue()` returned for it. The *enqueue values* are the time of the call and the options
-that it had. A result shows them as `enqueued_at`, and as the fields of its own copy of the task.
+A result has one of three sources, and this file has a part for each:
+
+1. A new call. `new_result` builds what `enqueue()` returns.
+2. A running attempt. `running_result` builds what the task and the signal receivers see in a worker.
+3. A stored call. `result_of_entry` reads an outbox entry, and `result_of_task` and `result_of_found` a task in Orbit.
+
+Django expects a result to show when and how its task was enqueued. The time is `enqueued_at`, and the options of the
+call are fields of `result.task`, which is a copy of the task. Together they are called the *enqueue values* here. The
+outbox entry has all of them. Without an entry, they are reconstructed from the task in Orbit.
+
+`task` is always a Django task. `row` is the task in Orbit, as the API returns it.
 """
 
 import logging
@@ -52,7 +60,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("orbit_sdk.tasks")
 APP = "orbit_sdk.contrib.django"
-GENERATED_KEY_PREFIX = "django:"
+GENERATED_KEY_PREFIX = "django:"  # begins the idempotency key of a call for which the project chose none
 STATUS = {
     TaskState.SCHEDULED: TaskResultStatus.READY,
     TaskState.READY: TaskResultStatus.READY,
@@ -108,12 +116,7 @@ def _result_of_call(
 
 
 def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> OrbitTaskResult:
-    """Return the RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
-
-    The *offer*, which is the task as the server has sent it to the worker, lacks the time and most options of the
-    enqueue. They are read from the project's database or from Orbit, usually on first access. If a read fails, the task
-    still runs: the failure is logged, and the result has what the offer and the task's definition say.
-    """
+    """Return the RUNNING result of the attempt `ctx`, with the errors of earlier attempts."""
     offered = ctx.task
     offered_options: dict[str, Any] = {
         "priority": call.priority,
@@ -136,10 +139,25 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
         worker_ids=worker_ids(ctx.attempt),
     )
 
+    _add_enqueue_values(result, alias, task, offered, call.reference, now)
+    if ctx.attempt > 1:
+        _read_earlier_attempts(result, alias, offered)
+    return result
+
+
+def _add_enqueue_values(
+    result: OrbitTaskResult, alias: str, task: DjangoTask, offered: "OfferedTask", reference: str | None, now: datetime
+) -> None:
+    """Give a running task's result the time and the options of its enqueue, which the server's offer lacks.
+
+    They cost a query and most tasks never use them, so they are usually read on first access. If the read fails, the
+    task still runs: the failure is logged, and the result has what the offer and the task's definition say.
+    """
     defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
     defaults["enqueued_at"] = min(project_time(offered.available_at), now)
-    read = partial(_read_enqueue_values, alias, task, offered, call.reference, defaults)
-    # With an in-memory Orbit, read at once: a test may inspect the result after that Orbit and its transaction ended.
+    read = partial(_read_enqueue_values, alias, task, offered, reference, defaults)
+    # Only Orbit's task class has deferred fields. With an in-memory Orbit, a deferred read could come too late, because
+    # a test may inspect the result after that Orbit and its transaction have ended.
     if isinstance(result.task, OrbitTask) and in_memory.orbit is None:
         # The first access to any of the deferred fields calls `read`, which then supplies all of them.
         load = DeferredRead(read, defaults)
@@ -149,9 +167,6 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
         defer_fields(result.task, plain_options, load)
     else:
         _apply_enqueue_values(result, read())
-    if ctx.attempt > 1:
-        _read_earlier_attempts(result, alias, offered)
-    return result
 
 
 @own_statements()  # limits the time of each query
@@ -249,6 +264,7 @@ def _result_of_row(backend: SendsToOrbit, result_id: str, row: Task) -> OrbitTas
 
 
 def set_tags(result: OrbitTaskResult, tags: Collection[str] | None) -> None:
+    """Store the tags that `result.tags` returns. A result without tags has no such key in its metadata."""
     if tags:
         result.metadata["tags"] = list(tags)
     else:
@@ -356,7 +372,7 @@ def _enqueue_values_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
 
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
     """Return the time and the options of the enqueue, from Orbit's task, which lacks the idempotency key."""
-    # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
+    # Orbit does not store the call's `run_after`. A task's `available_at` begins with that value, but a retry moves it.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
     # Debouncing moves `available_at` too, and so does reaching the head of a sequence.
@@ -376,10 +392,10 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
 
 
 def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
-    """Convert a stored retry policy to a value for the `retry` option.
+    """Convert a stored retry policy to a value for the `retry` option of `result.task`.
 
-    Only a task that is safe to repeat gets a number. A result's task can be enqueued again, and `retry` with a
-    number would then declare that repeating it is safe.
+    A number in `retry` declares that a task is safe to repeat, and `result.task` can be enqueued again. So only a
+    policy with the mode SAFE becomes a number.
     """
     if retry.get("mode") == RetryMode.ON_REQUEST:
         backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
@@ -388,6 +404,7 @@ def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
 
 
 def _apply_enqueue_values(result: OrbitTaskResult, values: dict[str, Any]) -> None:
+    """Set the result's `enqueued_at`, and replace its task with a copy that has the other values as options."""
     options = {name: value for name, value in values.items() if name != "enqueued_at"}
     update_result(result, task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
 
@@ -427,6 +444,7 @@ def _attempts(reader: TaskReader, task_id: str) -> list[Attempt] | None:
 
 
 def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:
+    """Return the times at which the task's attempts started, according to its events."""
     events = client.task_events(task_id, page_size=_PAGE_SIZE)
     return [event.created_at for event in events if event.type is EventType.STARTED]
 

@@ -1,10 +1,13 @@
 """Reads tasks straight from Orbit's tables, so that a web process needs no running server.
 
 The backend uses this reader if Orbit's database is *derived*: kept beside the project's own, and reached with the same
-settings (see `server/derived.py`). If the tables cannot be read, the server's API answers instead. The process may have
-a database user without access to them, or an SDK that is newer than the schema.
+settings (see `server/derived.py`). The server's API answers instead in two cases:
 
-The project records the ID of the Orbit database that it uses in its table `NodeDatabase`. That database is *on record*.
+- The tables cannot be read. The process may have a database user without access to them, or an SDK that is newer than
+  the schema.
+- The tables lack the task, and may be the wrong ones. The project's table `NodeDatabase` has the ID of the Orbit
+  database in which its tasks are, the database *on record*. Only the tables of that database can say that a task does
+  not exist.
 """
 
 import logging
@@ -43,7 +46,10 @@ WAIT_REASON_SECONDS = 1.0  # how long the server may take to say why a task is w
 
 
 class DatabaseReader(TaskReader):
-    """Gives the answers of the HTTP API from Orbit's tables."""
+    """Gives the answers of the HTTP API from Orbit's tables.
+
+    Each method passes two functions with the same meaning to `_look_up`: one reads the tables, and one asks the API.
+    """
 
     def __init__(self, client: OrbitClient, node: NodeOptions) -> None:
         super().__init__(client)
@@ -107,10 +113,9 @@ class DatabaseReader(TaskReader):
     def _look_up(
         self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_api: Callable[[Q], T]
     ) -> T | None:
-        """Read `wanted` from the tables, and return None if Orbit does not have it.
+        """Read `wanted` from the tables, or else from the API. Return None if the tables show that Orbit lacks it.
 
-        The API answers instead in two cases: the tables cannot be read, or they lack `wanted` and are not those of the
-        database on record. If no database is on record, the API is never asked.
+        `wanted` is the argument for both functions: a task ID, a tag or a search.
         """
         try:
             with own_statements(), orbit_tables() as tables:  # `own_statements` limits the time of each query.
@@ -124,7 +129,8 @@ class DatabaseReader(TaskReader):
             database_id, problem = None, str(error)
         # If the tables are those of the database on record, their answer is final. A project with no database on record
         # has never started a server, and so has no task in Orbit.
-        if self._recorded_database_id() in (None, database_id):
+        recorded_id = self._recorded_database_id()
+        if recorded_id is None or recorded_id == database_id:
             return None
         _log.info("Asking a node, because Orbit's tables cannot be read: %s", problem)
         try:

@@ -1,11 +1,15 @@
 """Finds the results that have a tag, in the outbox and in Orbit, for `OrbitBackend.find_results`.
 
-Calls that wait in the outbox come first, because Orbit will accept them after all the tasks that it has.
-`call_order` then sorts each page.
+Results are read newest first, in the order in which Orbit accepts their tasks. They come from three sources:
 
-*Orbit's order* is that in which Orbit accepted the tasks, newest first. A page continues after the result `before`, so
-it has older results. An entry is *waiting* while it is on its way to Orbit, and *failed* if it ended in the outbox,
-because it was refused, canceled or replaced by a newer debounced call.
+1. *Waiting* entries, which are on their way to Orbit. They come first, because Orbit will accept them after all the
+   tasks that it has.
+2. Orbit's tasks.
+3. *Failed* entries, which ended in the outbox because they were refused, canceled or replaced by a newer debounced
+   call. They are placed among Orbit's tasks by their time.
+
+A user asks for the next page by passing the last result's ID as `before`. `call_order` finally sorts each page by the
+time of the `enqueue()` calls.
 """
 
 import heapq
@@ -60,7 +64,7 @@ def find_results(
 def _read(
     backend: SendsToOrbit, search: TagSearch, last_id: str | None, last_entry: "OutboxEntry | None"
 ) -> list[Listed]:
-    """Return the results that follow the result `last_id` in Orbit's order. `last_entry` is that result's outbox entry."""
+    """Return the results that follow the result `last_id`, whose outbox entry is `last_entry` if it has one."""
     # If `last_id` has a task in Orbit, the search continues after that task. Otherwise it continues after the entry.
     unsent_entry = None
     if last_entry is not None and not last_entry.task_id:
@@ -80,9 +84,8 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: "OutboxEn
     """
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
-    if last_entry is not None and not is_waiting(
-        last_entry
-    ):  # A failed entry is placed among Orbit's tasks by its time.
+    if last_entry is not None and not is_waiting(last_entry):
+        # A failed entry is placed among Orbit's tasks by its time, so the search continues from that time.
         search = search._replace(before=last_entry.created_at.astimezone())
     outbox = TaggedEntries(search, destination_of(backend.alias), last_entry)
     # The outbox is read before Orbit, so a call that is sent meanwhile is read twice instead of being missed.
@@ -96,6 +99,7 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: "OutboxEn
 
 
 def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iterator[Listed]:
+    """Yield the results of outbox entries that have no task in Orbit."""
     for entry in entries:
         with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
             result = building.result_of_entry(backend, reference_of(entry.key), entry)

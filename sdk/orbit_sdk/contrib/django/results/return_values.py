@@ -16,9 +16,11 @@ def storable(types: CallTypes, value: Any) -> Any:
 
     `types` has the task's annotations, by which values such as dates and dataclasses are converted to JSON.
     """
+    # `stored_result` converts types that JSON lacks. It then wraps the value in a marker, which tells readers to
+    # convert it back according to the annotation.
     converted = normalized(types.stored_result(value))
-    # Decimals are valid JSON numbers, so they would be read back as plain numbers. If the annotation declares them,
-    # `marked` labels them with their type. A value that `is_wrapped` has type labels already.
+    # Decimals alone need no conversion, because they are valid JSON numbers. Without the wrapper, they would be read
+    # back as plain numbers. So each one gets a mark of its own, if the annotation declares them.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
     # The worker's report is built here only to find out whether the value can be sent. If not, it has an error code.

@@ -25,7 +25,7 @@ from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_ID_LEAD_MS = 2000  # The time with which a task's ID begins is less than this much later than its `created_at`.
+_ID_LEAD_MS = 2000  # A task's ID begins with a time, which is less than this far ahead of the task's `created_at`.
 _MYSQL_NO_SUCH_INDEX = 1176
 _JSON_COLUMNS = ("payload", "result", "error", "tags")
 # A subquery and not a join, so that stale statistics cannot make the planner scan all tasks of the namespace.
@@ -51,7 +51,7 @@ _TASK = """
     LEFT JOIN {orbit}orbit_resource_key k ON k.resource_ref = t.resource_ref
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
-# The task that a call has joined. A call of a unique task creates none if one with its unique key exists already.
+# A call of a unique task creates no task if one with its unique key exists. It *joins* that task, which this finds.
 _JOINED = "SELECT task_id FROM {orbit}orbit_joined_call WHERE reference = %s"
 _STATE = "SELECT t.task_id, t.state, t.attempts, t.replayed_as, t.replayed_from, t.plan_id FROM {orbit}orbit_task t"
 _PROGRESS = """
@@ -82,7 +82,7 @@ class StoredTasks:
 
     def __init__(self, tables: OrbitTables, application: str, namespace: str) -> None:
         self._tables = tables
-        self._tenant_names = (application, namespace)
+        self._names = (application, namespace)  # the parameters of `_IN_NAMESPACE` and `_NAMESPACE_ID`
 
     def task(self, task_id: str) -> Task | None:
         row = self._find(_TASK, task_id)
@@ -130,8 +130,9 @@ class StoredTasks:
     def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
         """Return the query for the IDs of the matching tasks, or None if there can be none.
 
-        `TagIndex` builds the SQL. A *seek* reads one range of an index of the table of tags, and `ids_query` combines
-        the seeks and filters their rows. Without the newer indexes, one seek reads all of the tag's rows.
+        `TagIndex`, which the server uses too, builds the SQL. With the indexes of the current schema, it reads only the
+        ranges of the table of tags that fit the wanted handlers and states. With an older schema, it reads all of the
+        tag's rows. `ids_query` combines these reads (the seeks), and applies the remaining conditions.
         """
         if "tags" not in self._tables.columns("orbit_task"):  # The schema is older, so no task has a tag.
             return None
@@ -140,7 +141,7 @@ class StoredTasks:
             return None
         index = TagIndex(self._select, self._tables.connection.vendor, "{orbit}")
         states = [str(state) for state in search.states]
-        wanted = Wanted((_NAMESPACE_ID, self._tenant_names), search.tag, states, handler_refs)
+        wanted = Wanted((_NAMESPACE_ID, self._names), search.tag, states, handler_refs)
         has_new_indexes = self._has_tag_indexes()
         seeks = index.seeks(wanted) if has_new_indexes else [index.whole_tag(wanted)]
         return ids_query(seeks, _conditions(index, wanted, search.before), direction, limit)
@@ -163,9 +164,7 @@ class StoredTasks:
         """Return the numbers by which tasks refer to the handlers with these names."""
         if not handlers:
             return []
-        rows = self._select(
-            f"{_HANDLER_REFS} AND handler IN ({_placeholders(handlers)})", [*self._tenant_names, *handlers]
-        )
+        rows = self._select(f"{_HANDLER_REFS} AND handler IN ({_placeholders(handlers)})", [*self._names, *handlers])
         return [handler_ref for (handler_ref,) in rows]
 
     def _select(self, sql: str, values: Sequence[Any]) -> list[Iterable[Any]]:
@@ -181,7 +180,7 @@ class StoredTasks:
     def states(self, task_ids: list[str]) -> list[Row]:
         """Return the ID, state, number of attempts, replay and origin of those tasks that exist."""
         sql = f"{_STATE} WHERE t.task_id IN ({_placeholders(task_ids)}) AND {_IN_NAMESPACE}"
-        return self._tables.rows(sql, *task_ids, *self._tenant_names)
+        return self._tables.rows(sql, *task_ids, *self._names)
 
     def database_id(self) -> str | None:
         rows = self._tables.rows("SELECT database_id FROM {orbit}orbit_database_identity")
@@ -200,13 +199,16 @@ class StoredTasks:
         return max(rows, key=lambda row: str(row["task_id"]), default=None)
 
     def _rows_with(self, select: str, column: str, value: str) -> list[Row]:
-        return self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", value, *self._tenant_names)
+        return self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", value, *self._names)
 
 
 def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
-    """Return a search's conditions on handler, state and position. In them, `g` is the row in the table of tags."""
+    """Return the SQL conditions for a search's handlers and states, and for tasks that are older than `before`.
+
+    In them, `g` is the row in the table of tags.
+    """
     conditions: list[Query] = []
-    task_clauses = ["1 = 1"]
+    task_clauses = ["1 = 1"]  # the conditions on the task's own row; never empty, so that they can be joined
     for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):
         if values:
             task_clauses.append(f"{column} IN ({_placeholders(values)})")
@@ -214,7 +216,9 @@ def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None)
         conditions.append(("g.task_id < %s", [before.task_id]))
     elif before is not None:
         before_us = (before - _EPOCH) // timedelta(microseconds=1)
-        id_bound = f"{before_us // 1000 + _ID_LEAD_MS:012x}"  # An ID begins with its time in milliseconds.
+        # The index has no times, but an ID begins with its time in milliseconds. So a bound on the ID narrows the read,
+        # and the test of `created_at` makes it exact.
+        id_bound = f"{before_us // 1000 + _ID_LEAD_MS:012x}"
         conditions.append(("g.task_id < %s", [id_bound]))
         task_clauses.append(f"t.created_at < {before_us:d}")
     task_condition = (" AND ".join(task_clauses), [*wanted.handler_refs, *wanted.states])
@@ -239,7 +243,10 @@ def _attempts(rows: list[Row]) -> list[Attempt]:
 
 
 def _task_document(row: Row) -> dict[str, Any]:
-    """Return the API's document for a task. A column that an older schema lacks counts as NULL."""
+    """Return the API's document for a task. A column that an older schema lacks counts as NULL.
+
+    Most columns become members of the same name. Those that the API shows in another form are popped and converted.
+    """
     columns = {name: row.get(name) for name in _TASK_COLUMNS}
     backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
     retry = {"mode": columns.pop("retry_mode")}
@@ -259,7 +266,7 @@ def _task_document(row: Row) -> dict[str, Any]:
         "retry": retry,
     }
     if columns.pop("is_sensitive"):
-        computed |= {"sensitive": True, "payload": "null"}
+        computed |= {"sensitive": True, "payload": "null"}  # The payload is hidden. `_document` decodes this JSON text.
     return _document(columns | computed)
 
 

@@ -1,11 +1,11 @@
 """Reads the outbox entries that match a search by tag, for `finding.py`.
 
-Some results exist only in the outbox: calls that wait to be sent, and calls that were refused, canceled or superseded
-there. A task in Orbit needs its entry too, which has the result's id and the time of the call.
+The search needs entries for two purposes. Some results exist only in the outbox: calls that wait to be sent, and calls
+that failed there. And a task in Orbit needs its entry too, which has the result's id and the time of the call.
 
-*Superseded* means replaced by a newer call of a debounced task. Canceled and superseded entries have the state REFUSED
-too. Two kinds of REFUSED entry still count as waiting: one with the code CANCELING, whose cancel no relay has delivered
-yet, and one that was refused only for lack of an upgrade (ENTRY_AWAITS_UPGRADE).
+An entry has *failed* if Orbit refused it, if it was canceled, or if a newer debounced call superseded it. All of these
+have the state REFUSED. Two kinds of REFUSED entry still count as *waiting*: one with the code CANCELING, whose cancel
+no relay has delivered yet, and one that was refused only for lack of an upgrade (ENTRY_AWAITS_UPGRADE).
 """
 
 from collections.abc import Iterator, Sequence
@@ -50,7 +50,7 @@ class TaggedEntries:
 
     def __init__(self, search: TagSearch, destination: str, before: OutboxEntry | None) -> None:
         self._search = search
-        self._last_entry = before
+        self._before = before  # the entry of the last result seen, if that has no task in Orbit
         self._tagged = entries_with_tag(search.tag, entries.database(), destination)
         self._unsent = UnsentEntries(search.tag, destination)
 
@@ -59,17 +59,19 @@ class TaggedEntries:
         # Waiting entries are listed first. A search that continues after a task or a time has passed them all.
         if self._search.before is None and self._wants(TaskState.READY):
             waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
-            yield from self._newest_first(CURRENT, waiting | ENTRY_AWAITS_UPGRADE, self._last_entry)
+            yield from self._newest_first(CURRENT, waiting | ENTRY_AWAITS_UPGRADE, self._before)
 
     def failed(self) -> Iterator[OutboxEntry]:
         """Yield the entries that have ended without a task in Orbit, newest first."""
         failed = Q(state=OutboxState.REFUSED) & ~(Q(error_code=CANCELING) | ENTRY_AWAITS_UPGRADE)
-        before = self._search.before
-        if isinstance(before, Task):
-            failed &= Q(created_at__lte=project_time(before.created_at))
+        position = self._search.before
+        if isinstance(position, Task):  # The last result was a task, so newer failed entries have been listed.
+            failed &= Q(created_at__lte=project_time(position.created_at))
         if self._wants(TaskState.FAILED):
-            last_seen = self._last_entry if isinstance(before, datetime) else None
-            yield from self._newest_first(REFUSED_OR_SUPERSEDED, failed, last_seen)
+            # After a waiting entry, the failed entries begin at the newest.
+            was_last_result_failed = isinstance(position, datetime)
+            last_failed = self._before if was_last_result_failed else None
+            yield from self._newest_first(REFUSED_OR_SUPERSEDED, failed, last_failed)
 
     def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
         """Return the entries that created these tasks, by task ID."""
@@ -99,7 +101,8 @@ class TaggedEntries:
         by_task_id = {}
         for entry in OutboxEntry.objects.using(self._tagged.db).filter(pk__in=task_id_by_entry_id):
             task_id = task_id_by_entry_id[entry.pk]
-            # An entry gets its task's ID only after Orbit has accepted it, so a waiting one may be this task's.
+            # The relay stores the task's ID in the entry only after Orbit has accepted the task. So an entry that still
+            # waits may belong to this task already.
             if is_waiting(entry) or entry.task_id == task_id:
                 by_task_id[task_id] = entry
         return by_task_id

@@ -1,10 +1,13 @@
-"""Finds a Django project's Orbit server: in TASKS, in the environment, or one that the project runs.
+"""Finds a Django project's Orbit server, and the credentials for it.
 
-A project runs a production server if it sets NODE (see `production`). If nothing is configured, it runs a development
-server in its folder `.orbit` (see `development`). `options` is always the OPTIONS of a backend in TASKS.
+The first of these that applies decides:
 
-In names, "node" means a server. FILE_VARIABLE, TOKEN_VARIABLE and URL_VARIABLE are the names of the environment
-variables that give a credentials file, a token and a server's URL.
+1. The backend's OPTIONS in TASKS, which are the argument `options` here. With NODE, the project runs a production
+   server of its own (see `production`). CLIENT, or URL and CREDENTIALS_FILE, name a server that runs elsewhere.
+2. The environment, whose variables can give a credentials file or a token, and a URL.
+3. With DEBUG, a development server that `manage.py orbit` runs in the project's folder `.orbit` (see `development`).
+
+In names, "node" means a server.
 """
 
 import os
@@ -49,8 +52,7 @@ def shared_outbox_marker() -> Path:
 
 def uses_development_node(options: Mapping[str, Any]) -> bool:
     """Return whether the backend's tasks go to the development server."""
-    # With empty options, `is_configured` looks only at the environment.
-    is_default = environment_names_development_node() or (settings.DEBUG and not is_configured({}))
+    is_default = environment_names_development_node() or (settings.DEBUG and not _is_in_environment())
     return is_default and not is_in_options(options)
 
 
@@ -64,8 +66,12 @@ def has_development_entries(options: Mapping[str, Any]) -> bool:
 
 def is_configured(options: Mapping[str, Any]) -> bool:
     """Return whether the options or the environment configure a server, so that no development server is needed."""
-    in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
-    return in_environment or is_in_options(options)
+    return _is_in_environment() or is_in_options(options)
+
+
+def _is_in_environment() -> bool:
+    """Return whether the environment gives a credentials file or a token."""
+    return any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
 
 
 def is_in_options(options: Mapping[str, Any]) -> bool:
@@ -77,9 +83,11 @@ def is_in_options(options: Mapping[str, Any]) -> bool:
 def needs_development_node(options: Mapping[str, Any]) -> bool:
     """Return whether `manage.py orbit` must run the development server.
 
-    It must if no server is configured, or if the environment only names the development server's credentials file. If
-    the environment has a URL too, the server is not started. That keeps the command's own worker, which is given both,
-    from starting a second server.
+    It must if no server is configured. It also must if the environment names only the development server's credentials
+    file, as it does in a shell that is set up for the `orbit` command.
+
+    `manage.py orbit` gives its own worker both that file and a URL. With a URL the answer is false, so that the worker
+    does not start a second server.
     """
     if not is_configured(options):
         return True

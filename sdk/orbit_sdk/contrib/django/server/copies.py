@@ -1,12 +1,12 @@
 """Keeps a copy of the project's database from sending the original's outbox, or using its Orbit servers.
 
-The database stores a *fingerprint* of where it has been used (see `orbit_sdk.shared.fingerprints`). A copy, such as a
-staging clone, carries the original's fingerprint, which does not match its own place. It is refused until `manage.py
-orbit_confirm_database` confirms it.
+A staging clone of a production database contains production's pending entries, and the addresses of its Orbit servers.
+A relay on the clone would run those tasks a second time.
 
-A fingerprint lists the database's `places` (identifiers that its replicas share), its database `servers`, and `keys`
-(digests of the project's secret keys). `current.added_to(stored)` merges a new fingerprint into the
-stored one.
+So the database stores a *fingerprint* of where it has been used: identifiers of the database (its `places`), its
+database `servers`, and digests of the project's secret `keys` (see `orbit_sdk.shared.fingerprints`). A copy carries the
+original's fingerprint, which does not match the fingerprint that is taken now. The copy is refused until an operator
+confirms it with `manage.py orbit_confirm_database`.
 """
 
 import hashlib
@@ -30,7 +30,11 @@ if TYPE_CHECKING:  # Backends are imported before models are.
 
 
 class ProjectGuard:
-    """Checks whether the database `using`, by default the outbox's, is a copy."""
+    """Checks whether the database `using`, by default the outbox's, is a copy.
+
+    A relay calls `require_original` before each round. `guards.admit_worker` asks for an `objection` when a worker
+    starts.
+    """
 
     def __init__(self, using: str | None = None) -> None:
         self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
@@ -53,15 +57,16 @@ class ProjectGuard:
         return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
 
     def outbox_fingerprint(self) -> str:
-        """Return the fingerprint, as JSON, that identifies this outbox to Orbit.
+        """Return the fingerprint, as JSON, by which a server recognizes the outbox that belongs to a namespace.
 
-        It still matches after a failover, a change of the secret key, or a recreation of the tables.
+        It must still match after a failover, a change of the secret key, or a recreation of the tables. So it has no
+        database servers, includes the earlier keys, and on PostgreSQL also names the schema.
         """
         current = self._current()
         row = self._rows().first()
         stored = current if row is None else Fingerprint.from_json(row.fingerprint)
+        # A copy must not present the original's keys, which are in its stored fingerprint.
         keys = current.keys if current.is_copy_of(stored) else current.added_to(stored).keys
-        # The database servers are left out, because a failover changes them.
         return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
 
     def objection(self) -> str:
@@ -114,6 +119,8 @@ class ProjectGuard:
         stored, current = Fingerprint.from_json(row.fingerprint), self._current()
         if current.is_copy_of(stored):
             raise ConfigError(self.refusal())
+        # Remember a new database server or secret key. Otherwise a failover now and a new key later would together
+        # look like a copy.
         updated = current.added_to(stored)
         if updated != stored:
             self._rows().filter(fingerprint=row.fingerprint).update(fingerprint=updated.to_json())
@@ -130,6 +137,7 @@ class ProjectGuard:
         return take_fingerprint(connections[self._using], self._rows().model._meta.db_table, _secret_keys())
 
     def _rows(self) -> "QuerySet[ProjectDatabase]":
+        """Return a query for the table whose single row has the stored fingerprint."""
         model: type[ProjectDatabase] = apps.get_model("orbit_outbox", "ProjectDatabase")
         return model.objects.using(self._using)
 

@@ -54,13 +54,16 @@ SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user cr
 
 
 class DevelopmentNode:
-    """A server process on a loopback port, with a namespace, a credential and an operator of its own.
+    """Runs the development server during a `with` block, on a loopback port.
 
-    If another command already runs the project's server, that one is used and `is_shared` is true. `policy` applies
-    only when the namespace is created. Entering sets `url` and `is_shared`, and also the operator's `password` if this
-    object starts the server. `project` names the application and the namespace.
+    The server gets an application and a namespace that are named `project`, a credential, and an operator for its admin
+    site. `policy` applies only when the namespace is created. `report` receives messages for the developer.
 
-    Use it in a `with`. Raises ConfigError if there is no server to start, or it does not start.
+    Entering the block sets these attributes, or raises ConfigError if there is no server to start or it does not start:
+
+    - `url`: the server's address.
+    - `is_shared`: whether another command already runs the project's server. That server is then used.
+    - `password`: the operator's password. It is set only if `is_shared` is false.
     """
 
     def __init__(
@@ -122,7 +125,7 @@ class DevelopmentNode:
         _update_credentials(url=self.url)
 
     def server_command(self) -> tuple[list[str], dict[str, str]]:
-        """Return the program and the environment that run one of the server's commands on this server's database."""
+        """Return the program and the environment with which `manage.py orbit_server` runs a command of this server."""
         if not development_credentials().exists():
             raise ConfigError(f"there is no development server yet; {advice_to_start()} first")
         # The stack ends an installer that `_server` has started, if this is interrupted.
@@ -131,6 +134,7 @@ class DevelopmentNode:
             return server, self._environment(server, f"127.0.0.1:{_last_port()}")
 
     def _environment(self, server: list[str], address: str) -> dict[str, str]:
+        """Return the environment variables for the command `server`. The user's ORBIT_DATABASE_URL replaces SQLite."""
         # A server with its own virtual environment must not inherit the project's import paths.
         has_own_packages = Path(server[0]).is_relative_to(self.folder)
         return {
@@ -144,7 +148,7 @@ class DevelopmentNode:
     def _server(self) -> list[str]:
         """Return the command that runs the server, installing the server first if there is none.
 
-        An installation gets its own virtual environment, because the server may need another version of Django.
+        It prefers a server that the user has installed: in `.orbit`, beside this Python, or on the PATH.
         """
         for supplied in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
             if supplied.exists():
@@ -152,6 +156,14 @@ class DevelopmentNode:
         on_path = shutil.which(PROGRAM)
         if on_path is not None:
             return [on_path]
+        return self._server_from_source()
+
+    def _server_from_source(self) -> list[str]:
+        """Return the command for the server that is in the place from which the SDK was installed.
+
+        A checkout of Orbit with a virtual environment is run directly. Otherwise the server is installed in a virtual
+        environment of its own, because it may need another version of Django than the project.
+        """
         environment = self.folder / f"server-{VERSION}{_server_extra()}"
         program = environment / "bin" / PROGRAM
         try:
@@ -188,7 +200,8 @@ class DevelopmentNode:
     def _succeeds(self, command: list[str]) -> bool:
         """Run a command that writes to the log, and return whether it succeeded.
 
-        A stop signal is deferred until the process is registered for `__exit__` to end, so it is never left running.
+        A stop signal must not leave the command running. So signals are deferred while the process is started, until
+        `__exit__` is certain to end it.
         """
         environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:

@@ -1,13 +1,16 @@
 """Lists running servers in the project's database, and sends a process's requests to one of them.
 
-With NODE, each `manage.py orbit` runs a server and keeps its address in the table `NodeAddress` (see `published`).
-Other processes read the table with `node_urls`, and the transports here try those URLs in order.
+With the option NODE, each `manage.py orbit` runs a server, so a project's servers come and go with its instances. The
+command keeps its server's address in the table `NodeAddress` (see `published`, near the end). The rows' times come from
+the database's clock, so the clocks of the machines need not agree.
 
-Times come from the database's clock, so the clocks of the machines need not agree.
+Other processes read the table with `node_urls`, and a transport tries those URLs in order. There are three users:
 
-In names, "node" means a server, and `node` is the parsed NODE option. A project has one token for each of its secret
-keys. The worker's *guard* wraps database connections so that they survive a failover. On those connections,
-`own_statements` limits the time of each query. `ProjectGuard` is unrelated: it detects a copy of a project's database.
+- The backend's client has a `NodeTransport`, which reads the table for each request unless the URL is known.
+- Clients and workers that the project creates itself get their transports from `ProjectNodes`. These cache the URLs.
+- A worker of `manage.py orbit` that runs no server itself uses `node_finder` and `following_transport`.
+
+In names, "node" means a server, and the argument `node` is the parsed NODE option.
 """
 
 import asyncio
@@ -75,9 +78,10 @@ def node_urls(node: NodeOptions) -> list[str]:
 
 @lru_cache(maxsize=16)
 def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
-    """Raise ConnectionLost if the addresses came with a copy of the project's database.
+    """Raise ConnectionLost if the project's database is a copy, whose addresses are the original's servers.
 
-    `addresses` is only the key of the cache, so that addresses that have passed cost no further query.
+    `addresses` is only the key of the cache. The check is thus repeated when the addresses change, and not for every
+    request.
     """
     guard = ProjectGuard()
     if guard.is_copy():
@@ -98,7 +102,8 @@ def own_url(node: NodeOptions) -> str:
 class _Routes(Generic[TransportT]):
     """Chooses the server and the token for a request. A *route* is such a pair.
 
-    It does no I/O itself, so blocking and async transports share it.
+    A project has several tokens while it changes its secret key, one for each key. This class does no I/O itself, so
+    that blocking and async transports can share it.
     """
 
     def __init__(self, node: NodeOptions, connect: Callable[[Credentials], TransportT]) -> None:
@@ -124,13 +129,16 @@ class _Routes(Generic[TransportT]):
         return (yield from self._attempts_at(urls[-1]))
 
     def _attempts_at(self, url: str) -> Generator[TransportT, Response, Response]:
-        """Try each token until one is accepted. After a key rotation, the server may know only an older token."""
+        """Send the request to one server with each token in turn, until one is accepted. Return the last response.
+
+        After a change of the secret key, the server may know only the token of an older key.
+        """
         tokens = self._tokens
         for position, token in enumerate(tokens):
             response = yield self._transport(url, token)
-            # After repeated wrong tokens, a server answers 429 instead of 401, which would end this loop too early.
-            # Later requests therefore begin with the token that works.
             if response.status != 401:
+                # Later requests begin with this token. If each began with a wrong one, the server would soon answer
+                # 429 instead of 401, and this loop would stop before it reaches the right token.
                 self._tokens = tokens[position:] + tokens[:position]
                 self.last_route = self._credentials[url, token]
                 break
@@ -153,12 +161,12 @@ class NodeTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         attempts = self._routes.attempts(self.urls(), request)
-        # `drive` sends the request through each transport that `attempts` yields, and passes back the response or
-        # error.
+        # `drive` sends the request through each transport that `attempts` yields, and passes back the outcome.
         return drive(attempts, lambda transport: transport.send(request, timeout=timeout))
 
     @property
     def last_route(self) -> Credentials | None:
+        """The URL and token that last worked. The client opens its WebSockets with them."""
         return self._routes.last_route
 
     def urls(self) -> list[str]:
@@ -183,8 +191,9 @@ class ProjectNodes:
         if url:
             return [url]
         connection = connections[_addresses().db]
-        if connection.connection is not None and getattr(connection, "pool", None):
-            return _read_urls(self._node)  # The pool may have no second connection for this thread.
+        has_pooled_connection = connection.connection is not None and getattr(connection, "pool", None)
+        if has_pooled_connection:  # Another thread would need a second connection, and the pool may have none left.
+            return _read_urls(self._node)
         return _read_in_thread(self._node)
 
     def transport(self) -> Transport:
@@ -278,7 +287,8 @@ class _AsyncFollowingTransport:
 def _read_urls_in_worker(node: NodeOptions) -> list[str]:
     """Return the URLs of the running servers. Raises ConnectionLost.
 
-    This is only for a worker, because it installs the worker's guard on all later database connections of the process.
+    It gives all later database connections of the process the worker's time limits and its recovery from a failover.
+    That is why web processes must not call it.
     """
     guard_new_connections(connections)
     return _read_in_thread(node)
@@ -298,7 +308,7 @@ def _read_in_thread(node: NodeOptions) -> list[str]:
 
 
 def _read_urls(node: NodeOptions) -> list[str]:
-    """Return `node_urls`, but raise ConnectionLost if the project's database fails."""
+    """Return `node_urls`, with a time limit on the queries. Raises ConnectionLost, also if the database fails."""
     try:
         with own_statements():
             return node_urls(node)
@@ -331,7 +341,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
     def heartbeat() -> None:
         guard_connections()
         while True:
-            is_last = stopping.is_set()
+            is_last = stopping.is_set()  # The last pass deletes the row.
             with job_connection.borrowed(), own_statements():  # Background jobs share this one connection.
                 _write(identity, is_listed=not is_last and is_ready())
             release_connections()
@@ -345,7 +355,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
     thread = threading.Thread(target=heartbeat, name="orbit-node-address", daemon=True)
     thread.start()
     try:
-        was_written.wait(HEARTBEAT_SECONDS)
+        was_written.wait(HEARTBEAT_SECONDS)  # Other processes should find the server once the block has begun.
         yield
     finally:
         stopping.set()
@@ -355,8 +365,8 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:
     """Renew or delete this server's row. A database error is only logged.
 
-    Where a heartbeat file can show that the server is alive (see `heartbeat_files`), the row gets a time in the future,
-    so that it is seldom written.
+    On SQLite, regular writes could make the project's transactions fail with "database is locked". So the heartbeat
+    touches a file there (see `heartbeat_files`), and the row gets a time far in the future.
     """
     own_row = _addresses().filter(**identity)
     heartbeat_file = _heartbeat_file(**identity)
@@ -367,7 +377,7 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
             heartbeat_file.remove()
         elif not heartbeat_file.touch():  # No file can be used, so the row itself is the heartbeat.
             _store(identity, seen_at=Now())
-        elif not own_row.filter(seen_at__gt=Now() + EXPIRY).exists():  # The row is missing, or its time is near.
+        elif not own_row.filter(seen_at__gt=Now() + EXPIRY).exists():  # The row is missing, or soon out of date.
             _store(identity, seen_at=Now() + ROW_LIFETIME)
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)

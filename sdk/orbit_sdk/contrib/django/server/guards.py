@@ -1,14 +1,17 @@
 """Decides whether a command's worker and relay may use the project's database with the server that they reach.
 
-The database stores a *fingerprint* of where it has been used, by which `ProjectGuard` recognizes and refuses a copy.
-`DevelopmentGuard` also keeps the development server from taking another server's entries, as it would if a developer
-connected to a shared database. Every other server leaves a *mark* in the database: a `NodeDatabase` row or the
-fingerprint. An outbox with such a mark is *shared*.
+`guard_for` chooses the check. With most servers it is `ProjectGuard`, which refuses a copy of the project's database.
 
-In a shared outbox, the development server gets a destination of its own: the alias with the suffix DEVELOPMENT. A
-*marker file* in the folder `.orbit`, not to be confused with a mark, makes `destination_of` add that suffix. An
-*objection* is a message that says why the database must not be used. `using` names a database, and `alias` a backend in
-TASKS. `own_statements` limits the time of each query.
+The development server needs more. If a developer connects to a database that a real deployment uses too, the
+development server would take that deployment's entries and run its tasks. Every other server leaves a *mark* in the
+database: a `NodeDatabase` row, or the fingerprint that `ProjectGuard` stores. If `DevelopmentGuard` finds a mark, it
+calls the outbox *shared*.
+
+In a shared outbox, the development server gets a destination of its own: the alias with the suffix DEVELOPMENT. The
+developer's web processes must write their entries with that suffix too. The guard tells them by creating a file in the
+folder `.orbit`, which `destination_of` looks for.
+
+The argument `using` names a database, and `alias` a backend in TASKS.
 """
 
 import logging
@@ -39,7 +42,7 @@ def guard_for(credentials: Credentials, alias: str | None, using: str | None = N
     return development_guard(alias, using) if is_development_node(credentials) else ProjectGuard(using)
 
 
-@own_statements()
+@own_statements()  # limits the time of each query
 def development_guard(alias: str | None, using: str | None = None) -> "DevelopmentGuard":
     """Return a guard for the development server, after it has chosen which entries that server takes."""
     guard = DevelopmentGuard(using, alias)
@@ -54,7 +57,10 @@ def development_guard(alias: str | None, using: str | None = None) -> "Developme
 
 @own_statements()
 def admit_worker(guard: ProjectGuard) -> None:
-    """Raise ConfigError if the guard objects. A worker can start while the project's database is down."""
+    """Raise ConfigError if the guard does not let a worker start on this database.
+
+    A database that is down or not yet migrated cannot be checked, and the worker may then start.
+    """
     database = connections[router.db_for_write(OutboxEntry)]
     try:
         if not _is_migrated(database.alias):
@@ -78,7 +84,7 @@ def _is_migrated(using: str) -> bool:
 
 
 class DevelopmentGuard(ProjectGuard):
-    """Keeps the development server from the entries of any other that has marked the database. It leaves no mark."""
+    """Keeps the development server from taking another server's entries. It leaves no mark itself."""
 
     def __init__(self, using: str | None = None, alias: str | None = None) -> None:
         super().__init__(using)
@@ -114,9 +120,8 @@ class DevelopmentGuard(ProjectGuard):
         """Return why the development server may not use this outbox, or an empty string."""
         if self._destination != destination_of(self._alias):  # The marker file has been created or deleted since.
             return "the development server's part of the outbox has changed; restart this command"
-        has_own_destination = self._destination.endswith(DEVELOPMENT)
-        if not self._is_shared() or (has_own_destination and not self.is_copy()):
-            return super().objection()
+        if not self._may_take_others_work():
+            return super().objection()  # This refuses only a copy.
         if self.is_copy():
             detail = "The project's database is also a copy, so they may repeat the work of the original"
         else:
@@ -127,8 +132,22 @@ class DevelopmentGuard(ProjectGuard):
             "every pending entry"
         )
 
+    def _may_take_others_work(self) -> bool:
+        """Return whether the outbox is shared, and no separate destination keeps the two servers apart.
+
+        In a copy of the database, even the entries with the development server's destination may be the original's.
+        """
+        if not self._is_shared():
+            return False
+        has_own_destination = self._destination.endswith(DEVELOPMENT)
+        return not has_own_destination or self.is_copy()
+
     def confirm(self) -> None:
-        """Give the whole outbox to the development server: delete the marks, and merge its entries with the others."""
+        """Give the whole outbox to the development server, for `manage.py orbit_confirm_database`.
+
+        It deletes the marks, and removes the suffix from the destinations of the development server's entries and
+        commands.
+        """
         with transaction.atomic(using=self._using):
             super().confirm()
             for marks in self._marks():
@@ -142,7 +161,10 @@ class DevelopmentGuard(ProjectGuard):
         return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
-        """Raise ConfigError if there is an objection. Unlike the base class, this stores no fingerprint."""
+        """Raise ConfigError if there is an objection. `require_original` calls this before a relay's round.
+
+        Unlike the base class, this stores no fingerprint, which would count as another server's mark.
+        """
         objection = self.objection()
         if objection:
             raise ConfigError(objection)
@@ -150,12 +172,14 @@ class DevelopmentGuard(ProjectGuard):
     def _marks(self) -> list[QuerySet[Model]]:
         """Return queries for the marks that other servers have left.
 
-        Marks do not count if they may come from the project's other backends, which have outbox entries of their own.
+        The project may have further backends whose OPTIONS name their own servers. Their marks do not count, because
+        their entries have other destinations.
         """
-        other_backends_options = [
-            backend.options for backend in orbit_backends().values() if is_in_options(backend.options)
-        ]
+        all_options = [backend.options for backend in orbit_backends().values()]
+        other_backends_options = [options for options in all_options if is_in_options(options)]
         namespaces = [node.name for node in map(node_options, other_backends_options) if node is not None]
         node_rows = NodeDatabase.objects.using(self._using).exclude(namespace__in=namespaces)
-        # `_rows()` is the fingerprint's table. A fingerprint does not say which backend's relay wrote it.
-        return [node_rows] if other_backends_options else [node_rows, self._rows()]
+        if other_backends_options:  # One of their relays may have stored the fingerprint, which does not name it.
+            return [node_rows]
+        fingerprint_rows = self._rows()
+        return [node_rows, fingerprint_rows]

@@ -1,15 +1,15 @@
 """Records which Orbit database a project uses, and refuses any other until someone confirms the change.
 
 A second database would fire every schedule again, and would not know the tasks that wait in the first. A copy or a
-restored backup of either database can repeat work, so those are refused too.
+restored backup of either the project's or Orbit's database can repeat work, so those are refused too.
 
-Each server must pass `DatabaseGuard.admit` before it serves. There are two kinds of reasons to refuse it. An
-*objection* can be overridden with `manage.py orbit_confirm_database`. An *obstacle* is reported by the server itself,
-and no confirmation overrides it.
+The project *adopts* the first Orbit database that it meets, by storing its ID in a `NodeDatabase` row. From then on,
+each starting server reports on its database, and `DatabaseGuard.admit` decides whether it may serve. There are two
+kinds of reasons to refuse it:
 
-A *refusal* is a message with the reasons. The project's `NodeDatabase` row records the database that it has *adopted*,
-and the one that was refused last. `ProjectGuard` detects a copy of the project's own database. `own_statements` limits
-the time of each query.
+- An *objection* is found here. An operator can override it with `manage.py orbit_confirm_database`, which calls
+  `confirm_database`.
+- An *obstacle* is reported by the server itself, and no confirmation overrides it.
 """
 
 import logging
@@ -31,8 +31,8 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
-# `last_sent` takes the newest task id among so many entries. The last entry alone may not have it: entries are not sent
-# strictly in order, and the calls of a unique task share an older id.
+# `last_sent` searches this many entries for the newest task id. The last entry alone may not have it: entries are not
+# sent strictly in order, and the calls of a unique task share an older id.
 RECENT_ENTRIES = 1000
 _RESTORED = (
     "Orbit's database does not know a task that the outbox has sent. Either the task went to another server, such as "
@@ -46,7 +46,14 @@ _ORBIT_COPY = "Orbit's database is a copy, and may repeat the work of the origin
 
 
 class DatabaseGuard:
-    """Checks the database of one command's server. If a server that has served must stop, `stop` is called once."""
+    """Checks the database of the server that one `manage.py orbit` runs.
+
+    `production_node` sends `last_sent` and `outbox` to the server, which checks them against its database. It calls
+    `admit` at each start of the server, `end_confirmation` once the server is ready, and `is_current` at each
+    heartbeat.
+
+    If the database is refused after the command has begun to work, the guard calls `stop` once, and sets `refusal`.
+    """
 
     def __init__(self, alias: str, namespace: str, stop: Callable[[], None]) -> None:
         self.refusal = ""  # why `stop` was called
@@ -54,10 +61,10 @@ class DatabaseGuard:
         self._backend_option = "" if alias == "default" else f" --backend {alias}"
         self._namespace = namespace
         self._stop = stop
-        self._admitted_id = ""  # the ID of the database that this command has served, or empty before its first server
+        self._admitted_id = ""  # the ID of the database that this command has served; empty before its first server
         self._lock = threading.Lock()
 
-    @own_statements()
+    @own_statements()  # limits the time of each query
     def last_sent(self) -> str | None:
         """Return the id of a recently sent task, if any. Raises ConfigError.
 
@@ -148,12 +155,12 @@ class DatabaseGuard:
             release_connections()
 
     def _record(self, database_id: str, is_copy: bool, is_restored: bool, obstacles: Sequence[str]) -> str:
-        """Record the database as adopted or as refused. Return the refusal, or an empty string."""
+        """Check the database, and adopt it if it is the project's first. Return the refusal, or an empty string."""
         project = ProjectGuard()
         rows = _databases().filter(namespace=self._namespace)
         is_project_copy = project.is_copy()
-        # A project that is about to be refused does not adopt its first database. The exception is a copied or
-        # restored Orbit database, because its confirmation is stored in the `NodeDatabase` row that adopting creates.
+        # A project that is about to be refused should not adopt a database yet. But if Orbit's database is a copy or a
+        # backup, the operator must be able to confirm it, and that confirmation is stored in the `NodeDatabase` row.
         confirmation_needs_row = is_copy or is_restored
         is_project_refused = bool(obstacles) or is_project_copy
         if confirmation_needs_row or not is_project_refused:
@@ -169,13 +176,16 @@ class DatabaseGuard:
             return self._listed(obstacles)
 
         rows.update(refused_id=database_id)  # Only this ID can now be confirmed.
+        # A copy or backup of the adopted database has the same ID. `orbit_recover` is then an alternative.
+        may_be_backup = (is_copy or is_restored) and row is not None and row.database_id == database_id
         confirm = f"manage.py orbit_confirm_database{self._backend_option}"
-        confirmed_id = project.copy_id() if row is None else database_id
+        # Without a row, the only objection is that the project's database is a copy, which has an ID of its own.
+        id_to_confirm = project.copy_id() if row is None else database_id
         lines = [
             self._listed(list(objections)),
-            f"To {', and '.join(objections.values())}, run `{confirm} {confirmed_id}`",
+            f"To {', and '.join(objections.values())}, run `{confirm} {id_to_confirm}`",
         ]
-        if (is_copy or is_restored) and row is not None and row.database_id == database_id:
+        if may_be_backup:
             commands = f"`manage.py orbit_recover{self._backend_option}`"
             if is_project_copy and not is_copy:
                 commands = f"`{confirm} {project.copy_id()}` and then {commands}"
@@ -202,7 +212,7 @@ class DatabaseGuard:
 
 
 def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> dict[str, str]:
-    """Return each objection to Orbit's database, with what happens if a confirmation overrides it."""
+    """Return each objection to Orbit's database, with what a confirmation would allow despite it."""
     found = {}
     is_another = row.database_id != database_id
     if is_another:
@@ -212,7 +222,8 @@ def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored:
             "process shares"
         )
         found[moved] = f"leave the tasks in {row.database_id} behind"
-    if is_copy and (is_another or not row.accepts_copy):
+    is_confirmed_copy = row.accepts_copy and not is_another  # A confirmation applies only to the adopted database.
+    if is_copy and not is_confirmed_copy:
         found[_ORBIT_COPY] = "run the copied tasks, schedules and webhooks here"
     if is_restored and not is_another and not row.accepts_copy:  # Another database cannot know the sent tasks.
         found[_RESTORED] = "continue without the missing tasks"
@@ -220,7 +231,11 @@ def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored:
 
 
 def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:
-    """Accept the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing."""
+    """Accept the database that was refused last. Raises ConfigError for another id, so that a typo stops nothing.
+
+    `database_id` is the ID that the refusal has shown. It identifies either an Orbit database, or a copy of the
+    project's database. In both cases, a copy of the project's database is accepted too.
+    """
     project = project or ProjectGuard()
     try:
         is_confirmed = is_id(database_id) and (database_id == project.copy_id() or _switch(namespace, database_id))

@@ -1,9 +1,9 @@
-"""Finds the server in the project's environment or that of `NODE["PYTHON"]`, and gives it the settings from NODE.
+"""Finds the installed server, and builds the commands and the environment variables that run it for NODE.
 
-The server is a Django project of its own, so it is never imported: it only runs in other processes.
+The server is a Django project of its own, so it is never imported: it only runs in other processes. It is installed
+either in the project's Python environment, or in the one that `NODE["PYTHON"]` names.
 
-In names, "node" means a server, and `node` is the parsed NODE option. Its `python` is None if the server is in the
-project's environment.
+In names, "node" means a server, and the argument `node` is the parsed NODE option.
 """
 
 import importlib.metadata
@@ -29,7 +29,8 @@ _SERVER = ("-P", "-m", "orbit_project.command")
 _VALIDATOR = ("-P", "-m", "orbit_project.config")
 _LIBRARY_CHECK = ("-P", "-c", "import orbit_project.serving.sockets.library_hooks as hooks; hooks.require_hooks()")
 _LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "[::1]")
-_WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (each with its loopback address)
+# The addresses that mean "every interface", each with the loopback address that reaches such a server.
+_WILDCARD_ADDRESSES = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 (nothing is bound here)
 
 
 class ServerNotInstalled(ConfigError):
@@ -64,7 +65,10 @@ def server_version(python: Path) -> str:
 
 
 def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
-    """Return the environment variables for the server's commands. Raises ConfigError."""
+    """Return the environment variables for the server's commands. Raises ConfigError.
+
+    The inherited variables and NODE["SETTINGS"] can replace the log level, but not the values that follow them.
+    """
     hosts = [node.host, published_host(node), urlsplit(node.url).hostname]
     own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
@@ -80,7 +84,7 @@ def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
 
 
 def invalid_settings(node: NodeOptions) -> list[str]:
-    """Let the server validate its settings, and return its messages. Raises ConfigError."""
+    """Let the server validate its settings for `manage.py check`, and return its messages. Raises ConfigError."""
     environ = server_environment(node, node.port)
     command = [_python(node), *_VALIDATOR]
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
@@ -142,8 +146,8 @@ def _python(node: NodeOptions) -> str:
     if node.python is None:
         return sys.executable
     server_version(node.python)  # called only to raise if the server is missing
-    # The directory is a link, which `orbit_install` switches to each new installation. With the link resolved,
-    # a running server keeps importing from the old one.
+    # The directory `bin` is a link, which `orbit_install` switches to each new installation. It is resolved here, so
+    # that a running server keeps importing from its own installation after such a switch.
     return str(node.python.parent.resolve() / node.python.name)
 
 

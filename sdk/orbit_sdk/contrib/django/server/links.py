@@ -38,7 +38,8 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
         return given
     node = node_options(options)
     proxied = _proxied_url(node) if node else ""
-    path = mounted_path(alias) if node or options.get("LOGIN_KEY") else None
+    can_vouch_for_users = node or options.get("LOGIN_KEY")  # Without a login key, a mount lets nobody in.
+    path = mounted_path(alias) if can_vouch_for_users else None
     origin = _project_origin()
     # The mount is preferred, unless the project's origin is unknown and the proxy gives a complete URL.
     if path is None or (proxied and not origin):
@@ -49,14 +50,15 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
 def given_site_url(options: Mapping[str, Any]) -> str:
     """Return ORBIT_SITE_URL from NODE["SETTINGS"] or the environment, without `/admin`. It is empty if not set."""
     node = node_options(options)
-    given = (node and node.server_settings.get("ORBIT_SITE_URL")) or os.environ.get("ORBIT_SITE_URL", "")
+    in_node_settings = None if node is None else node.server_settings.get("ORBIT_SITE_URL")
+    given = in_node_settings or os.environ.get("ORBIT_SITE_URL", "")
     return given.rstrip("/").removesuffix("/admin")
 
 
 def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
     """Return what the project must set so that its operators can follow the links, or an empty string."""
     site, node = site_url(options, alias), node_options(options)
-    if site.startswith("/"):
+    if site.startswith("/"):  # The site is mounted, but the project's host is not known.
         place = 'NODE["SETTINGS"]' if node else "the environment"
         return f"For complete links, set ORBIT_SITE_URL in {place} to the address of {site}/ in your project."
     if node and not site and not has_project_login():
@@ -90,7 +92,8 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
 def _project_origin() -> str:
     """Guess the project's public origin from its settings. Return an empty string if they name none.
 
-    A trusted origin that is not an allowed host comes last, because it may belong to a separate front end.
+    The candidates are CSRF_TRUSTED_ORIGINS and ALLOWED_HOSTS. A trusted origin that is not also an allowed host is the
+    last resort, because it may belong to a separate front end.
     """
     if settings.DEBUG:  # The settings may name the hosts of production.
         return _RUNSERVER_ORIGIN

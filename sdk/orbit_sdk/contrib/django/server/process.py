@@ -1,15 +1,18 @@
 """Runs the server's `orbit_embedded` command as a child process, and restarts it if it dies or hangs.
 
-Names and messages in this file call the server a *node*.
+The child's standard input is a socket, the *channel*, over which the two processes exchange lines:
 
-The child's standard input is a socket, the *channel*. It carries the setup to the child, and the child's *reports*
-back, one per line. The child stops when the channel is shut down or this process dies.
+1. This process sends the setup, as JSON.
+2. The child reports its migrations, any *obstacles* (its own reasons not to serve), and the ID of its database.
+3. This process checks that database, and admits the child with an empty line.
+4. The child reports `ready`, and serves until the channel is shut down or this process dies.
 
-A starting child reports its migrations, any *obstacles* (its own reasons not to serve), and the ID of its database. It
-waits for an empty line that admits it, and then reports `ready`. The report `alive` is its heartbeat.
+The child also sends `alive` as a heartbeat, and is killed if it falls silent.
 
 This process owns the listening socket. The server therefore keeps its port across restarts, no other program can take
 the port meanwhile, and requests that arrive during a restart wait for the new child.
+
+Names and messages in this file call the server a *node*.
 """
 
 import errno
@@ -96,7 +99,7 @@ class NodeProcess:
         self._on_login_refused = on_login_refused
         self._log = log
         self._on_output = on_output
-        self._early_output: list[str] = []  # from before the first server was ready
+        self._early_output: list[str] = []  # the standard error until the first child is ready, to explain a failure
         self._ready = threading.Event()
         self._stopping = threading.Event()
         self._ready_channel: socket.socket | None = None  # the channel of the current child, while that is ready
@@ -123,8 +126,8 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # If attempts have outlasted the worker's drain, their outcomes are reported only after this program ends. The
-        # server must still run then, so stopping it is left to `process_exit`.
+        # Some tasks may still be running although the worker has stopped. They end with this program, and
+        # `process_exit` then reports that to the server. So the server must keep running, and `process_exit` stops it.
         if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()
@@ -136,7 +139,8 @@ class NodeProcess:
 
     def _supervise(self) -> None:
         """Run one child after another, with growing delays. If the first never becomes ready, none follows."""
-        # Children inherit this thread's signal mask, so SIGTERM cannot kill one before it has begun to ignore it.
+        # A child ignores SIGTERM, because it must outlast the worker. It inherits this thread's signal mask, so that
+        # the signal cannot kill it while it is still starting.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         delay = 0.0
         while not self._stopping.wait(delay):
@@ -155,7 +159,7 @@ class NodeProcess:
             _log.error("the Orbit node %s; restarting it in %g seconds", self._outcome, delay)
 
     def _run_child(self) -> str:
-        """Run one child until it exits or must stop, and describe how it ended."""
+        """Run one child until it exits or must stop. Return how it ended, as words that follow "the node"."""
         try:
             ours, theirs = socket.socketpair()
             with ours:
@@ -186,6 +190,10 @@ class NodeProcess:
         except Exception as error:  # Without this thread, the command would keep running with no server.
             _log.exception("supervising the Orbit node failed")
             return f"could not be supervised ({error})"
+        return self._describe_exit(status)
+
+    def _describe_exit(self, status: int) -> str:
+        """Describe a child's exit status. If no child has become ready, include its output, which says why."""
         if status > 0 and self._early_output and not self._has_been_ready:
             return f"exited with status {status}: " + "\n".join(self._early_output)
         if status < 0:
@@ -216,7 +224,8 @@ class NodeProcess:
                     case ["obstacle", *_]:
                         obstacles.append(json.loads(line.removeprefix("obstacle ")))
                     case ["database" | "copy" | "restored" | "restored-copy" as kind, database_id]:
-                        self._admit(database_id, "copy" in kind, "restored" in kind, obstacles)
+                        is_copy, is_restored = "copy" in kind, "restored" in kind
+                        self._admit(database_id, is_copy, is_restored, obstacles)  # A refusal raises ConfigError.
                         channel.sendall(b"\n")  # admits the child
                     case ["ready"]:
                         self._has_been_ready = True

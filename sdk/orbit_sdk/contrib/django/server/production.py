@@ -1,7 +1,9 @@
 """Runs the production server that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs.
 
-In names, "node" means a server, and `node` is the parsed NODE option. A NODE *has a database* (`is_embedded`) unless
-it only gives the URL of servers that run separately. That database is *derived* if it lies beside the project's own.
+`production_node` prepares Orbit's database, starts the server as a child process, and lists its address for the
+project's other processes. If NODE only gives the URL of servers that run separately, there is nothing to start.
+
+In names, "node" means a server, and the variable `node` is the parsed NODE option.
 """
 
 import json
@@ -37,12 +39,13 @@ def production_node(
     on_failure: Callable[[], None] = lambda: None,
     on_output: Callable[[str], None] | None = None,
 ) -> Iterator[None]:
-    """Run a server for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
+    """Run the backend's server for the duration of the block, if NODE asks for one. Raises ConfigError.
 
-    The server is ready when the block begins. This process and its children then connect to it. If its database
-    keeps refusing its login, another thread calls `on_failure` and stops the program, and the block raises OrbitError.
+    The server is ready when the block begins. This process and its children then connect to it. If its database keeps
+    refusing its login, another thread calls `on_failure` and stops the program, and the block raises OrbitError.
 
-    Without `starts`, no server is run. `report` receives messages for the operator, and `on_output` the server's log.
+    Without `starts`, no server is run. `is_burst` tells the server that the command runs with `--burst`. `report`
+    receives messages for the operator, and `on_output` the server's log.
     """
     node = node_to_start(alias) if starts else None
     if node is None:
@@ -51,7 +54,7 @@ def production_node(
     installed.require_platform()
     server = installed.server_command(node)
     discovery.require_table()  # the project's table of server addresses
-    if node.is_derived:
+    if node.is_derived:  # Orbit's database lies beside the project's own.
         create_derived_database()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
     # The guard refuses a server whose database is a copy, a restored backup, or not the one that the project uses.
@@ -61,17 +64,8 @@ def production_node(
         listener = stack.enter_context(listen(node.host, ports))
         port = listener.getsockname()[1]
         environ = installed.server_environment(node, port)
-        tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
         site = site_url(orbit_backends()[alias].options, alias)
-        setup = {
-            "tenant": {**tenant, "tokens": node.tokens},
-            "login_keys": node_keys(node),
-            "site_url": site,
-            "old_keys": node.old_server_secret_keys,
-            "last_sent": guard.last_sent(),  # a task that the server must know, unless it runs on a restored backup
-            "outbox": guard.outbox(),  # lets the server refuse a namespace that belongs to another outbox
-            "burst": is_burst,
-        }
+        setup = _setup(node, guard, site, is_burst=is_burst)
         process = stack.enter_context(
             NodeProcess(
                 server,
@@ -97,8 +91,22 @@ def production_node(
         yield
 
 
+def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool) -> dict[str, object]:
+    """Return what the server is told at its start: the tenant to create, the project's keys, and what to check."""
+    tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
+    return {
+        "tenant": {**tenant, "tokens": node.tokens},
+        "login_keys": node_keys(node),
+        "site_url": site,
+        "old_keys": node.old_server_secret_keys,
+        "last_sent": guard.last_sent(),  # a task that the server must know, unless it runs on a restored backup
+        "outbox": guard.outbox(),  # lets the server refuse a namespace that belongs to another outbox
+        "burst": is_burst,
+    }
+
+
 def node_to_start(alias: str) -> NodeOptions | None:
-    """Return the backend's NODE if it has a database and no parent of this process runs it. Raises ConfigError."""
+    """Return the backend's NODE if it asks for a server that no parent process runs yet. Raises ConfigError."""
     backend = orbit_backends().get(alias)
     if backend is None:
         return None

@@ -25,12 +25,21 @@ def hide_secret_settings() -> None:
     for backend in backends:
         if isinstance(backend, Mapping):
             found += hide_secrets(backend.get("OPTIONS"))
+    _hide_in_other_settings(found)
+    _hide_in_requests(found)
+
+
+def _hide_in_other_settings(found: list[Secret]) -> None:
+    """Hide each setting that contains one of the secrets, such as a DATABASE_URL that TASKS was built from."""
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
     module_settings = vars(module) if module else {}
     for name, value in module_settings.items():
         if name.isupper() and _contains(value, found) and getattr(settings, name, None) == value:
             setattr(settings, name, Secret(value))
-    # The names of the environment variables to hide in each request.
+
+
+def _hide_in_requests(found: list[Secret]) -> None:
+    """From now on, hide the environment variables with these secrets, or with Orbit's own, in each request."""
     variables = [
         name
         for name, value in os.environ.items()

@@ -1,7 +1,13 @@
 """Limits the admin's list of a large outbox to a scope that is cheap to read, and tells the user which one.
 
-A *scope* is a subset of the entries, of one of the kinds in `Kind`. Django's search, filters, ordering, counts and
-actions then apply within it. A *part* is the scope of last resort: a range of consecutive entries.
+Django's list counts, searches and sorts the whole table, which is too slow for millions of entries. So
+`OutboxChangeList`, which `admin.py` installs, first chooses a subset of the entries: the *scope*. Django's search,
+filters, ordering, counts and actions then apply within it. The scope is the first of these that is possible:
+
+1. The whole outbox, if it is small or the user asks for it.
+2. The entries whose ID or key is the search term.
+3. All entries in the chosen state, if they are few.
+4. A *part*: PART_SIZE consecutive entries, beginning with the newest. Links lead to the older parts.
 """
 
 from collections.abc import Iterable, Sequence
@@ -29,7 +35,8 @@ STATE = "state__exact"
 BEFORE = "_before"  # The part ends before this ID.
 EVERYTHING = "_everything"  # The user has asked for the whole outbox, however long that takes.
 INSIDE_KEYS = "_inside"  # If this equals the search term, the list is not limited to exact matches.
-SHOWN_FROM = "_shown_from"  # The first ID of the part that was shown, so that new entries do not shift an action.
+# The template posts the lowest ID of the part with an action. New entries may have moved the part since it was shown.
+SHOWN_FROM = "_shown_from"
 
 
 class Kind(Enum):
@@ -62,6 +69,7 @@ class OutboxChangeList(ChangeList):
         return {name: value for name, value in lookups.items() if name not in (BEFORE, EVERYTHING, INSIDE_KEYS)}
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[OutboxEntry]:
+        """Return the entries of the scope that match the search and the filters, or those ticked for an action."""
         entries: QuerySet[OutboxEntry] = super().get_queryset(request, exclude_parameters)
         selected = _selected_ids(request)
         if selected:
@@ -74,9 +82,10 @@ class OutboxChangeList(ChangeList):
         return entries.filter(self.scope.condition)
 
     def get_results(self, request: HttpRequest) -> None:
+        """Let Django fetch the page, and hide its link to all entries if nothing is filtered."""
         super().get_results(request)
         if not self._term and not self.get_filters_params():
-            self.full_result_count = self.result_count  # Otherwise Django offers a link to this very list.
+            self.full_result_count = self.result_count  # Django shows the link if these counts differ.
 
     @cached_property
     def scope(self) -> Scope:
@@ -112,9 +121,9 @@ class OutboxChangeList(ChangeList):
         return [(label, self.get_query_string(changes)) for label, changes in links]
 
     def count_of(self, state: str) -> str:
-        """Return the number of matches in a state, with a plus sign if there may be more."""
-        has_conditions = self._term or self.get_filters_params().keys() - {STATE}
-        if not has_conditions and not self._covers_whole_outbox:
+        """Return the number that `StateFilter` shows for a state, with a plus sign if there may be more matches."""
+        has_other_conditions = self._term or self.get_filters_params().keys() - {STATE}
+        if not has_other_conditions and not self._covers_whole_outbox:
             size = self._size_of(state)
             return _grouped(size) if size <= PART_SIZE else f"{_grouped(PART_SIZE)}+"
         scope = self._scope_of([state])
@@ -123,6 +132,7 @@ class OutboxChangeList(ChangeList):
 
     @cached_property
     def _matches_in_any_state(self) -> QuerySet[OutboxEntry]:
+        """The entries that match the search and all filters except the one by state."""
         # The second argument lists the filter parameters that Django leaves out.
         entries: QuerySet[OutboxEntry] = super().get_queryset(self._request, [STATE, "state__isnull"])
         return entries
@@ -133,7 +143,8 @@ class OutboxChangeList(ChangeList):
             return Scope(Kind.WHOLE, Q())
         if self._exact_matches:
             matches = Q(pk__in=[entry.pk for entry in self._exact_matches])
-            # Other calls that share a matched task cannot be found by index, so the neighboring entries are included.
+            # Several calls of a unique task have the same task ID, and no index finds them. So the scope includes the
+            # neighboring entries, among which Django's search then finds the other calls.
             return Scope(Kind.EXACT, matches | _near(self._matched_unique_calls))
         if len(states) == 1 and self._size_of(states[0]) <= PART_SIZE:
             return Scope(Kind.STATE, Q(state=states[0]))
@@ -149,11 +160,12 @@ class OutboxChangeList(ChangeList):
 
     @cached_property
     def _exact_matches(self) -> list[OutboxEntry]:
+        """The entries whose ID or key is the search term. Empty if the user has asked to search inside keys."""
         return exact_matches(self._term) if self._term and self.params.get(INSIDE_KEYS) != self._term else []
 
     @property
     def _matched_unique_calls(self) -> list[OutboxEntry]:
-        """The entries whose task ID is the search term, and whose task is `unique`, so other entries may share it."""
+        """The entries that were found by their task's ID, if the task is unique and so may have further entries."""
         return [entry for entry in self._exact_matches if entry.task_id == self._term.lower() and is_unique_call(entry)]
 
     @cached_property
@@ -163,13 +175,15 @@ class OutboxChangeList(ChangeList):
         if SHOWN_FROM in self._request.POST:
             return Scope(Kind.PART, end & Q(pk__gte=_entry_id(self._request.POST[SHOWN_FROM])))
         newest_first = all_entries().filter(end).order_by("-pk").values_list("pk", flat=True)
+        # Read the part's oldest ID, and the one after it, which exists only if there are older entries.
         last_and_next = list(newest_first[PART_SIZE - 1 : PART_SIZE + 1])
         has_older_entries = len(last_and_next) == 2
         if has_older_entries:
             first_id = last_and_next[0]
             return Scope(Kind.PART, end & Q(pk__gte=first_id), first_id)
         # No entry is older than this part. If it has no upper end either, it is the whole outbox.
-        return Scope(Kind.PART if end else Kind.WHOLE, end)
+        has_upper_end = bool(end)
+        return Scope(Kind.PART if has_upper_end else Kind.WHOLE, end)
 
     def _size_of(self, state: str) -> int:
         """Count the entries in a state, up to one more than `PART_SIZE`."""
@@ -182,6 +196,7 @@ class StateFilter(ChoicesFieldListFilter):
     """Counts each state separately, so that old refused entries are counted without reading the sent ones."""
 
     def get_facet_queryset(self, changelist: Any) -> dict[str, Any]:
+        """Return the counts that Django shows beside the filter's choices."""
         states = [state for state, _label in self.field.flatchoices]
         # Django looks up the count of each choice under the key "<its position>__c".
         return {f"{number}__c": changelist.count_of(state) for number, state in enumerate(states)}
@@ -193,7 +208,11 @@ def is_unique_call(entry: OutboxEntry) -> bool:
 
 
 def range_for_shared_calls(entries: Sequence[OutboxEntry], scope: Scope | None) -> Q:
-    """Return the condition under which to look for other entries with the same tasks. An empty one means everywhere."""
+    """Return the condition for the entries among which `admin.py` counts the calls of these entries' unique tasks.
+
+    `task_id` has no index, so a large outbox is searched only within the list's scope, or near the given entries. An
+    empty condition means the whole outbox.
+    """
     if scope is not None and scope.kind is not Kind.EXACT:
         return scope.condition
     return Q() if _is_small_outbox() else _near(entries)

@@ -1,6 +1,8 @@
 """Mails the project's ADMINS about unknown outcomes, dead letters and refusals.
 
-The server decides when an alert is due and gives it to one worker. It offers the alert again unless it is confirmed.
+The server decides when an alert is due, but only the project can send mail. So a worker *claims* the due alerts, mails
+each in a thread, and confirms it to the server. The server gives an alert to one worker, and offers it again unless it
+is confirmed.
 
 A *refusal* is an outbox entry or command that Orbit has refused. The server keeps no list of those, so the worker finds
 them in the project's database and supplies the text of that alert.
@@ -29,12 +31,12 @@ from orbit_sdk.errors import InvalidArgument, NotFound
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 60.0
-# The pause after a search for refusals is at least so many times its duration. A search is slow if it must skip many
-# canceled or debounced entries.
+# A search for refusals is slow if it must skip many canceled or debounced entries. So the next search waits at least
+# this many times as long as the last one took.
 PAUSE_RATIO = 100
 PAUSE_SECONDS_MAX = 600.0
 WAIT_SECONDS = 10.0  # for one mail to be sent, before the check goes on without it
-SENDERS_MAX = 10  # While so many mails are still being sent, no further alert is claimed.
+SENDERS_MAX = 10  # While this many mails are still being sent, no further alert is claimed.
 
 
 @dataclass(frozen=True)
@@ -113,15 +115,24 @@ class AdminMail:
             return ()
 
     def _link_of(self, alert: _Alert) -> str:
-        """Return the alert's link. The server's ORBIT_SITE_URL applies, unless the project has its own."""
+        """Return the URL of the alert's page on the admin site.
+
+        The server's link is complete if the server has an ORBIT_SITE_URL, and is otherwise only a path. The project's
+        address is used for a path, and also if the project sets ORBIT_SITE_URL itself.
+        """
         if self._has_given_url or alert.link.startswith("/"):
             return f"{self.site_url}/admin/{alert.link.rpartition('/admin/')[2]}"
         return alert.link
 
     def _send(self, alert: _Alert, advice: str, link: str) -> None:
-        """Start to mail an alert, and wait up to WAIT_SECONDS. A slower mail is confirmed at a later check."""
-        # The advice applies only to a link into the site, and not to a command or to a URL that the server supplied.
-        link_advice = self._link_advice if link.startswith(("/", self.site_url)) else ""
+        """Start to mail an alert, and wait up to WAIT_SECONDS. A slower mail is confirmed at a later check.
+
+        `advice` tells the reader what to do, and is followed by `link`.
+        """
+        # `link` can also be a command, or a complete URL from the server. Advice about the project's settings for links
+        # would not apply to those.
+        is_own_link = link.startswith(("/", self.site_url))
+        link_advice = self._link_advice if is_own_link else ""
         paragraphs = (f"{alert.subject}.", alert.text, link_advice, f"{advice}\n{link}\n")
         sender = _Sender(alert, "\n\n".join(filter(None, paragraphs)))
         sender.start()

@@ -21,7 +21,7 @@ from orbit_sdk.shared.outbox import erasures, schedules
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 T = TypeVar("T")
-SEND_SECONDS = 2.0  # After so long, a call of `send` begins no further round.
+SEND_SECONDS = 2.0  # After this time, a call of `send` begins no further round.
 # A relay postpones an entry that it cannot send yet. `send` waits for the entries that become due within this time. If
 # some are still unsent this long after the last one was due, it gives up.
 POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
@@ -30,8 +30,11 @@ POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 class BurstOutbox:
     """Sends the outbox, and decides whether `manage.py orbit --burst` must still wait for it.
 
-    Entries that a full queue has postponed get one more try after the last task, which may have made room. Cancels,
-    signals and changes of schedules must be delivered, unless they wait for an entry that stays unsent.
+    The command should not exit while the outbox has work, but must not wait forever for an entry that Orbit keeps
+    turning away. A relay postpones such an entry, for example if its queue is full. The tasks that run meanwhile may
+    make room, so each postponed entry gets one more try after the last task has ended.
+
+    Cancels, signals and changes of schedules must all be delivered, unless they wait for an entry that stays unsent.
     """
 
     def __init__(self, relay: Relay, alias: str) -> None:
@@ -52,7 +55,8 @@ class BurstOutbox:
     def send(self, has_tasks: bool) -> bool:
         """Send what is due, and return whether anything was sent or still has a try to come.
 
-        `has_tasks` says that tasks remain to be run. Raises OrbitError if something stays unsent for too long.
+        The worker's `Burst` calls this repeatedly. `has_tasks` says that tasks remain to be run. Raises OrbitError if
+        something stays unsent for too long.
         """
         made_progress = False
         ends_at = time.monotonic() + SEND_SECONDS
@@ -60,14 +64,23 @@ class BurstOutbox:
         while time.monotonic() < ends_at and self._relay.catch_up():
             made_progress = True
         if made_progress or has_tasks:
-            self._last_try_at = None
+            self._last_try_at = None  # There may be room again later, so the last tries have not begun.
             return made_progress
+        return self._awaits_last_tries()
+
+    def _awaits_last_tries(self) -> bool:
+        """Return whether a command is undelivered, or a postponed entry has yet to get its last try.
+
+        The first call fixes the time at which the last of those entries is due. An entry no longer counts once a
+        further failure has postponed it beyond that time.
+        """
         now = timezone.now()
         if self._last_try_at is None:
             due_soon = self._pending.filter(next_attempt_at__lte=now + POSTPONED_MAX)
             last_due_at = due_soon.aggregate(last=Max("next_attempt_at"))["last"]
             self._last_try_at = max(now, last_due_at or now)
-        is_waiting = self._pending.filter(next_attempt_at__lte=self._last_try_at).exists() or self._commands.exists()
+        awaiting_try = self._pending.filter(next_attempt_at__lte=self._last_try_at)
+        is_waiting = awaiting_try.exists() or self._commands.exists()
         if is_waiting and now > self._last_try_at + POSTPONED_MAX:
             raise OrbitError("the outbox has tasks, cancels, signals or changes of schedules that cannot be sent")
         return is_waiting

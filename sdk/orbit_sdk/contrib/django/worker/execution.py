@@ -1,11 +1,13 @@
 """Runs one attempt of a Django task in a worker, and sends Django's signals for it.
 
-`register_task` turns a task into a worker's handler, which calls `run_attempt`. The ImmediateBackend also calls
-`run_attempt` (see `immediate`).
+`register_task` turns a task into a worker's handler. For each attempt, the handler builds the RUNNING result and calls
+`run_attempt`, which the ImmediateBackend uses too. That function sends `task_started`, calls the task inside its
+middleware, records the outcome in the result, and sends `task_finished`.
 
-`task_finished` is sent once for each attempt. Its result is SUCCESSFUL or FAILED, or still RUNNING if the attempt does
-not decide the task: it raised `Unknown`, or the worker lost its lease. `metadata["will_retry"]` says whether another
-attempt follows a failed one. The signal is not sent for an attempt that ends because the task waits.
+The worker reports the outcome to Orbit independently of the result. The result is only for the signal's receivers, so
+it predicts what Orbit will store. It is SUCCESSFUL or FAILED, and `metadata["will_retry"]` says whether another attempt
+follows a failed one. It stays RUNNING if the attempt does not decide the task, because it raised `Unknown` or the
+worker lost its lease. `task_finished` is not sent for an attempt that ends because the task waits.
 
 `ctx` is always the worker's context of the attempt, and `context` the one that a Django task receives.
 `AttemptState(ctx)` gives access to the parts of `ctx` that are not public.
@@ -70,21 +72,26 @@ _log = logging.getLogger("orbit_sdk.tasks")
 _LEASE_LOST = "LEASE_LOST"
 _TIMED_OUT = "ATTEMPT_TIMEOUT"
 _TIMEOUT_POLL_SECONDS = 0.1
-# The task's state and error class, if it stops for one of these values of `ctx.cancel_reason`. It is not retried.
+# A task that stops because it was canceled or has passed its deadline is not retried. This maps those two values of
+# `ctx.cancel_reason` to the task's final state and the class of its error.
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
 
 def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
     """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
     path, options = task.module_path, options_of(task, task_backends[alias])
-    load = partial(_load_handler, path, alias)
+    load = partial(_load_handler, path, alias)  # gets the handler in a process that has not imported the task
     handler = handler_for(task, alias)
     reconcile = _reconciler_for(task, options, alias)
     register(handlers, handler, name=path, version=VERSION, options=options, load=load, reconcile=reconcile)
 
 
 def _reconciler_for(task: DjangoTask, options: TaskOptions, alias: str) -> HandlerFunction | None:
-    """Return the handler that runs the task's `reconcile` function, or None if it has none."""
+    """Return the handler that runs the task's `reconcile` function, or None if it has none.
+
+    That function finds out whether an interrupted attempt took effect. Like the task, it runs inside the backend's
+    middleware, and its return value is converted for storage.
+    """
     reconcile = options.load_reconcile(task.func, takes_context=task.takes_context)
     if reconcile is None:
         return None
@@ -187,9 +194,10 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            # This `retry_on` comes from DEFAULTS, and must not cause a retry under `RetryPolicy.on_request()`. The call
-            # may have set that policy with `using()`, which `options` does not show. Under other policies, the next
-            # line has no effect.
+            # The task has its `retry_on` only from the backend's DEFAULTS. A call with
+            # `using(retry=RetryPolicy.on_request())` must not be retried because of such a default, but only if the
+            # task raises `Retry`. `options` does not show the call's policy, so this runs for every call. It has no
+            # effect under other policies.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
         # Tell the worker the outcome before the signal's receivers run. `will_return` does the same below.
@@ -210,8 +218,12 @@ def run_attempt(
 def _copied_arguments(result: OrbitTaskResult) -> Arguments:
     """Return copies of the result's arguments, as the task's function takes them."""
     types = types_of(result.task)
-    # `each` converts every argument. `with_choices` restores enum members that were sent as strings or integers.
-    return types.each(lambda value, name, _: types.with_choices(_copy(value), name), result.args, result.kwargs)
+
+    def copy_argument(value: Any, parameter_name: str, _place: str) -> Any:
+        # `with_choices` restores enum members that were sent as strings or integers.
+        return types.with_choices(_copy(value), parameter_name)
+
+    return types.each(copy_argument, result.args, result.kwargs)
 
 
 def _copy(value: Any) -> Any:
@@ -229,7 +241,8 @@ def _call_task(
     task: DjangoTask, options: TaskOptions, middleware: list[Middleware], result: OrbitTaskResult, ctx: Context
 ) -> Any:
     """Call the task's function inside its middleware, and return the value in the form in which it is stored."""
-    # The context warns about steps inside a transaction. Blocks that are already open, such as a test's, do not count.
+    # The context warns if a task runs a step inside `transaction.atomic()`. It ignores the blocks that are open before
+    # the task begins, such as the transaction of a test.
     outer_blocks = open_atomic_blocks() if options.steps else 0
     context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
     if options.steps:
@@ -295,7 +308,11 @@ def _send_signal(name: str, backend: DjangoBackend, result: OrbitTaskResult) -> 
 
 
 def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
-    """Return the exception that the worker reports. A project's own becomes a Fail that names its class."""
+    """Return the exception that the worker reports for an attempt that raised `error`.
+
+    An exception of the project becomes a `Fail` whose details name its class, because a Django result must show that
+    class in `errors`.
+    """
     state = AttemptState(ctx)
     error = state.failure_of(error)
     # The SDK's own exceptions, such as Fail, Retry and Unknown, already say what to report.
@@ -321,9 +338,12 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
 def _record_exception(
     result: OrbitTaskResult, ctx: Context, options: TaskOptions, error: BaseException, reported: BaseException
 ) -> None:
-    """Give the result the state and the error class that Orbit will store for `reported`."""
+    """Give the result the state and the error that Orbit will store for a failed attempt.
+
+    `error` is what the task raised, and `reported` is the exception that the worker reports for it.
+    """
     if ctx.cancel_reason == _LEASE_LOST:
-        return
+        return  # Orbit decides what becomes of the task.
     if is_unknown(reported):
         result.metadata.update(orbit_state=str(TaskState.UNKNOWN))
         return

@@ -1,9 +1,13 @@
 """Finds the outbox entries that were refused or canceled before Orbit had a task, whichever relay sent them.
 
-The module `failures` enqueues their `on_failure` tasks. Such entries are never deleted, so a search must skip the old
-ones. For that, each task function with `on_failure` has a *position*: a time, stored in `FeedPosition`, before which
-its entries are ignored. An entry has the time of its relay's clock and can commit late, so the position stays well
-behind the present.
+Orbit cannot report these failures, but their tasks' `on_failure` must still run. So the module `failures` calls `watch`
+with the names of the tasks that have the option, enqueues a follow-up task for each entry that `new` yields, and then
+calls `advance`.
+
+Failed entries are never deleted, so a search must skip those that were handled long ago. Each watched task therefore
+has a *position*: a time, stored in `FeedPosition`, before which its failures are ignored. The position stays well
+behind the present, because an entry's time comes from its relay's clock, and its transaction can commit late. The
+entries after the position are found again by each search, so this process remembers which it has handled.
 """
 
 import hashlib
@@ -34,24 +38,25 @@ class FailedEntries:
 
     def __init__(self, destination: str) -> None:
         self._destination = destination
-        self._positions: dict[str, datetime] = {}  # the position of each watched handler, which is a task's name
-        self._handled: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
-        self._searched_at = datetime.now(UTC)
-        self._due_at = 0.0
+        self._since: dict[str, datetime] = {}  # the position of each watched handler, which is a task's name
+        self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
+        self._searched_at = datetime.now(UTC)  # when the last search began
+        self._due_at = 0.0  # the earliest time for the next search, by the monotonic clock
 
     @property
     def is_due(self) -> bool:
+        """Whether enough time has passed since the last search, which may have been slow."""
         return time.monotonic() >= self._due_at
 
     def watch(self, handlers: Collection[str]) -> None:
         """Load the positions of the handlers. A new one starts now."""
         stored_positions, now = FeedPosition.objects.using(router.db_for_write(FeedPosition)), datetime.now(UTC)
-        for handler in sorted(set(handlers) - self._positions.keys()):
+        for handler in sorted(set(handlers) - self._since.keys()):
             position, _ = stored_positions.get_or_create(
                 pk=self._position_id(handler), defaults={"cursor": now.isoformat()}
             )
-            # Like Orbit's own record of failures, the search goes back at most WATCH_PERIOD.
-            self._positions[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
+            # Orbit stops recording a task's failures if nobody watches for WATCH_PERIOD. This has the same limit.
+            self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:
         """Yield the watched entries that this process has not handled.
@@ -60,22 +65,22 @@ class FailedEntries:
         """
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
         # `project_time` makes the time naive if the project lacks USE_TZ, as the entries' times then are.
-        since = project_time(min(self._positions.values()))
+        since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
         # A CANCELING entry has not failed yet. A relay may have sent it before the cancel, and only the delivery of
         # the cancel command will show whether Orbit has the task.
         current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
         search_seconds = time.monotonic() - started_at
         self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)
-        self._handled &= current
-        for pk, updated_at in sorted(current - self._handled):
+        self._seen &= current  # Forget the entries that the search no longer finds.
+        for pk, updated_at in sorted(current - self._seen):
             yield from filter(self._is_watched, failed.filter(pk=pk, updated_at=updated_at))
-            self._handled.add((pk, updated_at))
+            self._seen.add((pk, updated_at))
 
     def _is_watched(self, entry: OutboxEntry) -> bool:
         """Return whether the entry's task has `on_failure`, and the entry failed after that task's position."""
         try:
-            position = self._positions.get(decode_request(entry.request).handler)
+            position = self._since.get(decode_request(entry.request).handler)
         except InvalidRequest:  # A damaged entry names no task. The relay has reported it.
             return False
         return position is not None and entry.updated_at >= project_time(position)
@@ -83,14 +88,15 @@ class FailedEntries:
     def advance(self) -> None:
         """Move the positions forward. Call it once every entry that `new` has yielded has its follow-up task.
 
-        A position is saved only if it would move by more than OVERLAP.
+        To keep writes rare, a position is saved only if it would move by more than OVERLAP.
         """
         new_position = self._searched_at - OVERLAP
-        behind = [handler for handler, position in self._positions.items() if position < new_position - OVERLAP]
+        behind = [handler for handler, position in self._since.items() if position < new_position - OVERLAP]
         if behind:
             FeedPosition.objects.filter(pk__in=map(self._position_id, behind)).update(cursor=new_position.isoformat())
-            self._positions.update(dict.fromkeys(behind, new_position))
+            self._since.update(dict.fromkeys(behind, new_position))
 
     def _position_id(self, handler: str) -> int:
+        """Return the primary key of the row in `FeedPosition` that has this task's position."""
         digest = hashlib.sha256(f"{self._destination}\n{handler}".encode()).digest()
         return _POSITION_IDS_FROM + int.from_bytes(digest[:6])

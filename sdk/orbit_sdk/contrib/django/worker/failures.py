@@ -1,11 +1,15 @@
 """Enqueues a project's `on_failure` tasks (docs/internals/decisions/on-failure.md).
 
-To *follow* a failure is to enqueue its `on_failure` task, the *follower*. Failures come from Orbit, and from outbox
-entries that never reached it (see `failed_entries`). A worker *watches* the names of the tasks that have the option,
-which makes Orbit record their failures.
+A worker *watches* the names of the tasks that have the option, which makes Orbit record their failures. A background
+job then calls `FailedTasks.check` regularly, which does this for each failure:
 
-Orbit lists a failure until a worker confirms it, which the worker does after it has enqueued the follower. The
-follower's idempotency key prevents a duplicate after a crash, or when several processes handle the same failure.
+1. It reads the failed task, with its arguments.
+2. It *follows* the failure: it enqueues the `on_failure` task, the *follower*, with the same arguments.
+3. It confirms the failure, so that Orbit stops listing it.
+
+The follower's idempotency key prevents a duplicate after a crash, or when several processes handle the same failure.
+
+A call can also fail in the outbox, before Orbit has a task. `failed_entries` finds those, and they are followed too.
 """
 
 import logging
@@ -43,7 +47,7 @@ from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
-# Only the process that holds the job's lease checks. This interval is shorter than the term of that lease.
+# The time between two checks. Only the process that holds the job's lease checks, and the lease lasts longer than this.
 CHECK_SECONDS = 3.0
 
 
@@ -101,7 +105,7 @@ class FailedTasks:
         """Handle one page of Orbit's failures and those in the outbox, and return how many there were."""
         if not self.watched():
             return 0
-        restored = RestoredEntries(self._client)
+        restored = RestoredEntries(self._client)  # tells which followers may have run before a restore from a backup
         self._postponed.retry_due()
         count = self._follow_tasks(restored)
         if with_outbox:
@@ -116,21 +120,26 @@ class FailedTasks:
         return count
 
     def _follow_tasks(self, restored: RestoredEntries) -> int:
-        """Handle the first page that has a new failure, and return its length, or 0 if there is none.
+        """Enqueue the followers for one page of Orbit's failures. Return the page's length, or 0 if nothing was new.
 
-        A failure whose follower had to be postponed stays unconfirmed, so Orbit keeps listing it.
+        A failure whose follower had to be postponed stays unconfirmed, so Orbit keeps listing it. Pages that have only
+        such failures are skipped, or they would hide the newer ones.
         """
         page = self._unconfirmed()
-        while len(page) == FAILURES_MAX and all(_follower_name(task_id) in self._postponed for task_id in page):
+        while len(page) == FAILURES_MAX and all(map(self._is_postponed, page)):
             page = self._unconfirmed(after=page[-1])
-        new_ids = [task_id for task_id in page if _follower_name(task_id) not in self._postponed]
+        new_ids = [task_id for task_id in page if not self._is_postponed(task_id)]
         handled = []
         for task_id in new_ids:
-            if self._postponed.attempt(_follower_name(task_id), partial(self._follow_task, task_id, restored)):
+            enqueue_follower = partial(self._follow_task, task_id, restored)
+            if self._postponed.attempt(_follower_name(task_id), enqueue_follower):
                 handled.append(task_id)
         if handled:
             self._client.call(post("/v1/failures:confirm", {"task_ids": handled}, lambda answer: None))
         return len(page) if new_ids else 0
+
+    def _is_postponed(self, task_id: str) -> bool:
+        return _follower_name(task_id) in self._postponed
 
     def _follow_task(self, task_id: str, restored: RestoredEntries) -> None:
         try:
@@ -170,7 +179,10 @@ class FailedTasks:
                 _log.exception("The on_failure task of task %s cannot be enqueued and is skipped.", failure.id)
 
     def _enqueue(self, failure: _Failure) -> None:
-        """Enqueue the follower with the failed call's arguments, and the details that it has parameters for."""
+        """Enqueue the follower with the failed call's arguments.
+
+        It also gets `state`, `error` and `result_id`, if it has parameters for them.
+        """
         task = declared_task(failure.handler)
         if task is None:
             return
@@ -184,11 +196,15 @@ class FailedTasks:
         details = {"state": failure.state, "error": failure.error, "result_id": call.reference or failure.id}
         # Convert the stored arguments to the types in the follower's annotations. One that does not fit stays JSON.
         args, kwargs = types_of(follower).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
-        kwargs = {name: details[name] for name in details_for(task, follower)} | kwargs
+        wanted_details = {name: details[name] for name in details_for(task, follower)}
+        kwargs = wanted_details | kwargs
         follower = follower.using(key=failure.key, sensitive=failure.sensitive or None, tags=inherited(failure.tags))
-        # The arguments are not checked against the signature: nobody would see that TypeError, whereas a follower that
-        # fails can be replayed. `inheriting` puts the restore token on the submission, and `following` the tenant.
-        with unchecked_arguments(), inheriting(failure.restore_token), following(failure.key, failure.tags):
+        with (
+            # Nobody would see a TypeError here. With wrong arguments, the follower fails instead and can be replayed.
+            unchecked_arguments(),
+            inheriting(failure.restore_token),  # puts the token on the submission
+            following(failure.key, failure.tags),  # gives the follower the tenant of the failed task
+        ):
             follower.enqueue(*args, **kwargs)
 
 
@@ -225,8 +241,9 @@ def _failure_of_task(task: Task, restored: RestoredEntries) -> _Failure:
 def _token_of_canceled_call(task: Task, restored: RestoredEntries) -> str | None:
     """Return the restore token for a canceled task's follower, judging by the task's outbox entry.
 
-    A delayed call may still have been in the outbox when Orbit was recovered from a backup. Orbit then takes it for a
-    new task and gives it no token. Only the entry shows that the call is older than the recovery.
+    The token warns Orbit that the follower may have run already, before a restore from a backup lost the record of
+    that. Usually the task has the token itself. But a delayed call may still have been in the outbox during the
+    recovery. Orbit then takes it for a new task and gives it no token, and only the entry shows that the call is older.
     """
     if task.state is not TaskState.CANCELED:
         return None

@@ -1,5 +1,8 @@
 """Runs tasks that use Orbit's context, middleware or `atomic` under Django's ImmediateBackend.
 
+Django's backend just calls the task's function, so steps, children and signals would not work in a project's tests.
+`other_backends.py` therefore replaces its `enqueue` with the one here.
+
 Each `enqueue()` of such a task gets an in-memory Orbit of its own, and runs the task and its children before it
 returns. Sleeps take no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()`
 sends it.
@@ -74,12 +77,13 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
         return _ResumingControl(self._orbit, self.metadata["task_id"])
 
     def _reader(self) -> TaskReader:
+        """Return the object through which the base class reads progress and the counts of children."""
         assert self._orbit is not None, "a task that Django ran has no id in Orbit to read"
         return TaskReader(self._orbit)
 
 
 class _ResumingControl(DirectControl):
-    """Runs the task after each action, because no worker does."""
+    """Cancels or signals a task in the in-memory Orbit, and then lets it continue, because no worker would."""
 
     def __init__(self, orbit: "_ImmediateOrbit", task_id: str) -> None:
         super().__init__(orbit, task_id)
@@ -137,6 +141,14 @@ def enqueue(
     if not needs_orbit:
         run_immediately(backend, result)
         return result
+    _run_in_memory(backend, task, result, tags)
+    return result
+
+
+def _run_in_memory(
+    backend: "ImmediateBackend", task: DjangoTask, result: ImmediateResult, tags: tuple[str, ...]
+) -> None:
+    """Submit the task to a new in-memory Orbit, and run it as far as it can go. This updates `result`."""
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
     submission = SubmitTask(task.queue_name, task.module_path, payload)
@@ -150,7 +162,6 @@ def enqueue(
     update_result(result, enqueued_at=_now())
     signals.send("task_enqueued", type(backend), result)
     orbit.run_root()
-    return result
 
 
 def _new_result(
@@ -159,7 +170,7 @@ def _new_result(
     """Build the READY result of a call."""
     ready = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
     names = [member.name for member in fields(compat.TaskResult) if member.init]
-    # Django's constructor accepts only JSON arguments.
+    # Django's constructor accepts only arguments that are JSON, so the real ones are added afterwards.
     members: dict[str, Any] = {name: getattr(ready, name) for name in names} | {"args": [], "kwargs": {}}
     result = ImmediateResult(**members)
     result.args.extend(ready.args)
@@ -204,7 +215,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         self.run_until_idle()
         result = self._root
         row = self.get_task(result.metadata["task_id"])
-        if result.is_finished:
+        if result.is_finished:  # `run_attempt` has recorded the outcome in the result.
             return
         if row.state in ENDS:
             building.read_state(result, row)  # copies the state, and the return value or the error, into `result`
@@ -222,6 +233,7 @@ class _ImmediateOrbit(SimulatedOrbit):
             self.advance(max(0.0, (min(due) - self.store.now()).total_seconds()))
 
     def _new_publisher(self) -> ChildPublisher:
+        """Return the object through which a running task submits its children."""
         return _Publisher(self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
@@ -275,6 +287,7 @@ class _Publisher(ChildPublisher):
         self._orbit = orbit
 
     def expect(self, task: Any) -> None:
+        """Register the handler of a child. The worker calls this hook before it submits the child."""
         self._orbit.add(task)
 
 
@@ -284,7 +297,8 @@ def _waits_only_for_time(row: TaskRow) -> bool:
     wait = row.wait or {}
     if row.state is not TaskState.SCHEDULED or "signals" in wait:
         return False
-    return "until" in wait or "children" not in wait
+    waits_for_children_without_timeout = "children" in wait and "until" not in wait
+    return not waits_for_children_without_timeout
 
 
 def _too_many_steps() -> Report:

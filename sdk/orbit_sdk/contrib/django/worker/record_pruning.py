@@ -1,11 +1,15 @@
 """Deletes the completion records of tasks that can no longer run.
 
-An atomic task or step commits such a record with its writes, so that another attempt does not repeat them.
+An atomic task or step commits such a record with its writes, so that another attempt or a replay does not repeat them.
+The record is needed as long as the task or one of its replays may run.
 
-A record has its task's queue and handler, but not its ID. Two facts make up for that: the task was created before the
-record, and Orbit keeps a task as long as any of its replays. So once Orbit has no task of that queue and handler that
-is older than the record, neither the task nor a replay can run. Restoring a backup from within the retention period
-cannot make the task run again either, because every such backup shows it as ended.
+A record has its task's queue and handler, but not its ID, so Orbit cannot be asked about the task itself. It is asked
+instead whether it has any task of that queue and handler that is older than the record. The record's own task would be
+one, because it was created before the record. If there is none, Orbit has deleted that task. Its replays are then gone
+too, because Orbit keeps a task as long as any of its replays.
+
+Restoring a backup from within the retention period cannot make the task run again either, because every such backup
+shows it as ended.
 """
 
 import threading
@@ -44,16 +48,19 @@ class RecordPruner:
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
-        self._revisit_at = 0.0
+        self._revisit_at = 0.0  # no check before this monotonic time, because the last one found records that must stay
 
     def run(self, stopping: threading.Event) -> None:
         """Check at intervals until `stopping` is set. The first check comes after one interval."""
         if stopping.wait(CHECK_SECONDS):
             return
         with closing(Lease(self._lease_name, term_seconds=LEASE_SECONDS)) as lease:
-            # Of the processes that run this job, `in_turn` lets only the holder of the lease check.
-            check_in_turn = partial(in_turn, lease, partial(self.check, stopping), standby_seconds=CHECK_SECONDS)
-            poll(stopping, check_in_turn, "delete old completion records")
+            check = partial(self.check, stopping)
+
+            def check_if_holding_lease() -> float:
+                return in_turn(lease, check, standby_seconds=CHECK_SECONDS)
+
+            poll(stopping, check_if_holding_lease, "delete old completion records")
 
     def check(self, stopping: threading.Event) -> float:
         """Delete the obsolete records if that is due, and return the seconds until the next check."""
@@ -64,6 +71,7 @@ class RecordPruner:
         return CHECK_SECONDS
 
     def _lease_name(self) -> str:
+        """Return a name that the processes with the same Orbit and databases share, so that only one of them prunes."""
         return job_name("pruning", self._client.credentials, _written_databases())
 
     def delete_batches(self) -> Iterator[int]:
@@ -74,7 +82,10 @@ class RecordPruner:
                 yield from self._delete(old.filter(queue_id=queue_id, handler=handler), queue_id, handler)
 
     def _delete(self, old: QuerySet[CompletionRecord], queue_id: str, handler: str) -> Iterator[int]:
-        """Delete the old records of one queue and handler, oldest first, until Orbit may have a task for some."""
+        """Delete the old records of one queue and handler, oldest first, and yield the size of each batch.
+
+        It stops at the first batch in which a record may still belong to a task in Orbit.
+        """
         while True:
             batch = dict(old.order_by("used_at").values_list("key", "used_at")[:BATCH_SIZE])
             if not batch:

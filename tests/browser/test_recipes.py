@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.postgresql_only("is what the guides 
 SECONDS = 60
 SETTINGS = """
 INSTALLED_APPS += ["shop"]
+TASKS["default"]["QUEUES"] = ["default", "bulk"]
 EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 """
 MODELS = program_source(__file__, "recipes_models")

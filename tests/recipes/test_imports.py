@@ -51,7 +51,8 @@ class User:
 @pytest.fixture(scope="module")
 def shop(start_recipe):
     models = {"shop/models.py": program_source(__file__, "imports_models")}
-    return start_recipe("imports", before=models, after={"shop/order_files.py": "PART_ROWS = 2"})
+    after = {"shop/order_files.py": "PART_ROWS = 2", "settings.py": program_source(__file__, "imports_settings")}
+    return start_recipe("imports", before=models, after=after)
 
 
 def orders(shop, domain):
@@ -107,6 +108,7 @@ def test_a_bad_file_imports_nothing_and_the_user_learns_why(shop, subtests):
         "Row 6 must have 3 cells, but has 1.": good_rows + b"d@bad.example\n",
         "Row 6 is not valid CSV: unexpected end of data.": good_rows + b'd@bad.example,4,"open\ne@bad.example,5,\n',
         "Save the file as CSV with the encoding UTF-8.": good_rows + "d@bad.example,4,café\n".encode("cp1252"),
+        "The file has no rows below the first.": HEADER,
         "The first row must name the column total once.": b"email\na@bad.example\n",
         "The first row must name the column email once. Separate": b"email;total\na@bad.example;1\n",
         "The first row must name the column email once.": b"\n",

@@ -89,7 +89,17 @@ def test_a_mailing_keeps_its_rate_lets_other_tasks_pass_and_can_be_stopped(shop,
     states = final_states(shop, pk)
     sent = len(recipients(smtp, "June"))
     assert sent < 200
-    assert states == {"SUCCEEDED": sent, "CANCELED": 200 - sent}
+    assert states.keys() == {"SUCCEEDED", "CANCELED"}
+    assert states["SUCCEEDED"] >= sent  # A task that starts before its cancel arrives sends nothing.
+
+
+def test_a_stopped_newsletter_is_not_sent_by_a_task_that_the_cancel_missed(shop, smtp):
+    pk = draft(shop, "Late", subscribers=1)
+    shop.web(f"shop.tasks.Newsletter.objects.filter(pk={pk}).update(status='stopped')")
+
+    shop.web(f"shop.tasks.send_newsletter.enqueue({pk}, shop.tasks.Subscriber.objects.get().pk).wait(60).id")
+
+    assert recipients(smtp, "Late") == []
 
 
 def test_stop_covers_the_mails_that_are_still_being_enqueued(shop, editor):

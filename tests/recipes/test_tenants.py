@@ -101,6 +101,12 @@ def test_cancel_all_spares_the_other_tenant(shop):
     assert shop.web(state_of(globex)) == "SCHEDULED"
 
 
+def test_the_case_of_the_host_name_does_not_make_another_tenant(shop):
+    result_id = post(shop, "Acme", "/remind/")
+
+    assert "tenant:acme" in shop.web(f"list(shop.tasks.remind.get_result({result_id!r}).tags)")
+
+
 def test_the_nightly_job_runs_for_each_tenant(shop):
     shop.web(f"[shop.models.Tenant.objects.create(subdomain=name).pk for name in {TENANTS}]")
 

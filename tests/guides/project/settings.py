@@ -22,7 +22,7 @@ middleware = ["orbit_sdk.contrib.sentry.report_to_sentry"]
 limits = {}
 for page in PAGES:
     for code in guide(page).programs:
-        if code.startswith("TASKS = "):
+        if code.removeprefix("# settings.py\n").startswith("TASKS = "):
             shown = define({}, page, code)["TASKS"]["default"]
             assert "NODE" in shown["OPTIONS"], page
             queues.update(shown.get("QUEUES", ()))

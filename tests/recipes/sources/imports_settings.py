@@ -1,0 +1,3 @@
+# This source follows the settings of the test project and of the guide, which define some of its names.
+# ruff: noqa: F821
+TASKS["default"]["OPTIONS"]["NODE"] = OPTIONS["NODE"]  # The test chooses the server's port.

@@ -49,14 +49,18 @@ class Attempt:
     task: Mapping[str, Any]
     lease_item: str = field(init=False)  # The JSON item that identifies it in `start`, `renew` and `release`.
     phase: Phase = Phase.OFFERED
-    offered_at: float = 0.0  # All times are by the worker's clock.
+
+    # Times, all by the worker's clock.
+    offered_at: float = 0.0
     started_at: float = 0.0
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
     hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
+
+    # What the handler reports.
     progress: tuple[int, str | None] | None = None  # The latest percentage and message, if not sent yet.
-    had_progress: bool = False  # Whether the handler has reported any. Only the first is sent immediately.
-    # Whether the `finish` is delayed until the last progress is sent, which the server would reject afterwards.
+    had_progress: bool = False  # Whether the handler has reported progress. Only the first is sent immediately.
+    # The server rejects progress after a `finish`. While this is set, the `finish` waits for the last progress.
     finish_awaits_progress: bool = False
     steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
@@ -65,17 +69,22 @@ class Attempt:
     report_rejected: bool = False  # The server has already replied INVALID to a report.
     # The attempt that takes over this one's slot. Its start is sent with this attempt's `finish`.
     successor: Attempt | None = None
+
+    # Why the handler is cancelled.
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
     has_timed_out: bool = False  # It ran for longer than its timeout.
-    expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
+    expired: bool = False  # The lease expired by the worker's clock. The server may still renew it.
     lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
-    outlives_lease: bool = False  # If set, a lost lease neither kills the handler nor frees the slot.
-    # It is a Celery task that is not safe to repeat. Even after its lease is lost, the server delays the task's next
-    # run until this one ends.
-    is_awaited: bool = False
+
+    # The next three are for a Celery task that is not safe to repeat. Stopping it would leave its work half done.
+    # `ActiveAttempts` sets the first two when the handler starts.
+    outlives_lease: bool = False  # A lost lease neither kills the handler nor frees the slot.
+    is_awaited: bool = False  # Even after the lease is lost, the server delays the task's next run until this one ends.
     must_stop: bool = False  # The server has refused a renewal, and has not allowed the handler to continue.
-    open_step: str | None = None  # The latest step with `once=True` that has begun.
-    has_reconciled_step: bool = False  # A step has declared a reconcile function.
+
+    # What is known about the steps with `once=True`, in case the lease is lost.
+    open_step: str | None = None  # The latest one that has begun. Its result is sent even without a lease.
+    has_reconciled_step: bool = False  # One has a reconcile function, which must not be asked while the handler runs.
 
     def __post_init__(self) -> None:
         self.lease_item = f'{{"attempt_id":"{self.attempt_id}","fencing_token":"{self.fencing_token}"}}'
@@ -85,9 +94,10 @@ class Attempt:
 
     @property
     def reports_its_end(self) -> bool:
-        """Whether the worker keeps sending renewals for this attempt, and reports its end, even without a lease.
+        """Whether the server must learn when the handler ends, even if the lease is lost by then.
 
-        The task's retry, or the next task of its sequence, waits until this handler has ended.
+        The task's retry, or the next task of its sequence, must not run alongside this handler. So the worker keeps
+        sending renewals as a sign that the handler still runs, and finally reports its end.
         """
         return self.is_awaited or "sequence_key" in self.task
 

@@ -57,16 +57,18 @@ class HandlerControl:
     def lose_lease(self, attempt: Attempt) -> None:
         """Give up an attempt whose lease is lost for certain, and cancel its handler.
 
-        The worker continues to renew it if the server must know that the handler still runs.
+        The handler may take a while to stop. In two cases, the worker keeps sending renewals meanwhile, so that the
+        server knows that the handler still runs:
+
+        - The task or one of its steps has a reconcile function. If the server asked that function now, it could answer
+          that the work has had no effect, just before the handler completes the work.
+        - The attempt `reports_its_end`: the task's retry, or the next task of its sequence, must wait for the handler.
         """
         self._slots.lease_lost(attempt)  # This forgets the attempt, but its handler still occupies a slot.
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
-        # In two cases, the server must know that the handler still runs. A reconcile function could answer too early
-        # that the work has had no effect. Or, with `reports_its_end`, the task's retry or the next task of its sequence
-        # must wait. The worker keeps sending renewals for the attempts in `late.running`, which tells the server so.
-        is_reconciled = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
-        if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.reports_its_end):
-            self._late.running.add(attempt)
+        has_reconcile_function = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
+        if attempt.phase is Phase.RUNNING and (has_reconcile_function or attempt.reports_its_end):
+            self._late.running.add(attempt)  # The attempts in this set are still renewed.
         if not attempt.expired:  # Otherwise `cancel_expired` has cancelled the handler already.
             self._cancel_without_lease(attempt)
 

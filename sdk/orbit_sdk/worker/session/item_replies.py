@@ -1,13 +1,11 @@
 """Handles the server's replies to `start`, `release`, `renew`, `step` and `finish`, for `WorkerProtocol`.
 
 Each of these requests is a batch, with one item for each *subject*: an attempt, or the report of a step. The reply has
-one item for each subject, in the same order.
+one item for each subject, in the same order. `receive` pairs them, and passes each pair to the `_on_…` method for the
+kind of reply. Those methods all take the same arguments, among them `sent_at`, the time when the request was sent.
 
-A *successor* is the attempt that takes over a finished one's slot. The `finish` of the old attempt also asks to start
-the successor, in its member `next`. A result is *late* if its attempt had lost its lease.
-
-In a reply, the status ALREADY means that a resent item was committed before, and LOST that the server has ended the
-lease. A worker's report can have the outcome LOST too, which is different: the handler ended without a result.
+An item's status ALREADY means that it was resent, and had been committed before. The status LOST means that the server
+has ended the lease.
 """
 
 from collections.abc import Callable, Mapping
@@ -71,6 +69,7 @@ class ItemReplies:
             self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item["code"])
 
     def _on_released(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        """Forget an offer that the server had started. Any other offer was forgotten when its release was queued."""
         if attempt.phase is Phase.RELEASING:
             self._slots.remove(attempt)
 
@@ -111,9 +110,13 @@ class ItemReplies:
             attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        """Forget an attempt whose result was committed or came too late, and start the successor in its slot."""
+        """Forget an attempt whose result was committed or came too late, and start the successor in its slot.
+
+        The *successor* is the attempt that takes over the slot. The `finish` has asked the server to start it, and the
+        item's member `next` is the reply to that start.
+        """
         status = item["status"]
-        if attempt in self._late.finishes:
+        if attempt in self._late.finishes:  # It had lost its lease before its handler ended.
             self._on_late_finished(attempt, status)
             return
         if attempt.successor is not None and "next" in item:
@@ -142,7 +145,11 @@ class ItemReplies:
             self._control.log_attempt("late_result" if has_resolved else "result_discarded", attempt)
 
     def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
-        """Replace a report that the server found invalid with a failure, once."""
+        """Replace a report that the server found invalid with the failure REPORT_REFUSED.
+
+        The worker sends nothing more if the server rejects that failure too. The same applies if the report only said
+        that the handler had stopped without a result, which must not fail the task.
+        """
         # The worker cancelled this handler although the server had not ended the lease. That is not a task failure.
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
         if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
@@ -157,6 +164,7 @@ class ItemReplies:
 
 
 def _reports_loss(attempt: Attempt) -> bool:
+    """Whether the worker's report says that the handler ended without a result. That is not the reply's status LOST."""
     return attempt.report is not None and attempt.report.outcome == "LOST"
 
 

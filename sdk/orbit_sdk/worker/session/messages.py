@@ -1,10 +1,11 @@
 """Encodes the messages that a worker sends, and tracks the requests that wait for a reply.
 
-`protocol.py` decides when each message is sent. A *frame* is the JSON text of one message, and an *item* is the part of
-a batch that concerns one attempt or step. Most are put together as text, from parts that are already encoded.
+`protocol.py` decides when each message is sent. A connection begins with `hello`, which `Profile` builds. Every later
+message is a request: `Requests` numbers it, returns its JSON text (the *frame*), and keeps it until the reply arrives.
 
-An attempt's `lease_item` is the JSON object with its id and fencing token. `lease_item[:-1]` drops the closing brace,
-so that more members can follow.
+Most requests are batches, with one *item* for each attempt or step. The `…_item` functions at the end build the items
+as text. They start from an attempt's `lease_item`, the JSON object with its id and fencing token. `lease_item[:-1]`
+drops the closing brace, so that more members can follow.
 """
 
 import enum
@@ -53,7 +54,10 @@ class ProtocolViolation(Exception):
 
 
 class Dialect(enum.IntEnum):
-    """Which fields a `hello` has. A server refuses unknown fields, so the worker tries these in turn."""
+    """Which fields a `hello` has.
+
+    An older server refuses a `hello` with fields that it does not know. The worker then tries the next dialect.
+    """
 
     CURRENT = 0
     WITHOUT_INQUIRIES = 1
@@ -99,7 +103,8 @@ class Profile:
             "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
             "sdk": f"orbit-sdk/{VERSION} python{application}",
         }
-        # With `start_on_offer`, the worker promises to run each offered task at once.
+        # With `start_on_offer`, the worker promises to run each offered task at once. It cannot promise that if it
+        # prefetches tasks, if it stops after `max_starts`, or if a slot may have to wait for a new child process.
         has_slot_for_every_offer = (
             self.capacity <= self.concurrency and self.max_starts is None and not self.replaces_children
         )
@@ -107,7 +112,7 @@ class Profile:
             "session_id": session_id,
             "start_on_offer": may_start and has_slot_for_every_offer and not for_old_server,
             "logs": not for_old_server,
-            "steps": self.steps or not for_old_server,
+            "steps": self.steps or not for_old_server,  # If a handler needs steps, a server without them must refuse.
             "inquiries": is_current,
             "late_results": self.late_results and is_current,
         }
@@ -199,14 +204,18 @@ class Requests:
     def frame(
         self, kind: str, subjects: Sequence[Any] = (), items: Iterable[str] | None = None, *, sent_at: float = 0.0
     ) -> str:
-        """Register a request and return its frame. `subjects` is empty if the items of the reply are ignored."""
+        """Register a request and return its frame.
+
+        `items` are the JSON texts of a batch, or None for a message that is no batch. `subjects` are the attempts or
+        step reports that the items are about. They can be left out if the items of the reply are ignored.
+        """
         fields = "" if items is None else f',"items":[{",".join(items)}]'
         return self.register(Request(kind, subjects, sent_at), fields)
 
     def batch(
         self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str], *, sent_at: float = 0.0
     ) -> str:
-        """Remove as many reports from `queue` as fit into one frame, and return that frame."""
+        """Remove as many entries from `queue` as fit into one frame, and return that frame. `item_of` encodes one."""
         reported: list[_Reported] = []
         items: list[str] = []
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES
@@ -240,6 +249,7 @@ def byte_length(text: str) -> int:
 
 
 def finish_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: bool) -> str:
+    """Return an item of `finish`. The flags say which optional members the server supports."""
     assert attempt.report is not None  # noqa: S101 (set before it is queued)
     return attempt.report.item(
         attempt.attempt_id,

@@ -1,15 +1,16 @@
 """Assigns each offer to a slot, or releases it to the server, for `WorkerProtocol`.
 
-An *offer* is a task that the server has sent to this worker. It gets a slot in one of three ways:
+Offers wait in `slots` until a slot, the room for one running handler, is free. `fill_slots` then starts the next offer
+in one of three ways:
 
-- If the server started it with the offer, it runs as soon as a slot is free.
-- Otherwise the worker must ask to start it. It does so in the member `next` of the `finish` message that frees the
-  slot, and the server commits the finish and the start together.
-- If there is no such `finish`, or the server does not support `next`, the worker sends a `start` message.
+- If the server started it with the offer, it already has a lease, and runs at once. Until then, it was in the phase
+  STARTED_AHEAD.
+- Otherwise the server has only reserved the task, and the worker must ask to start it. If the `finish` message that
+  frees the slot is still unsent, the start is added to that message. The server then commits both together.
+- If there is no such `finish`, or the server is too old for that (`node_starts_next` is false), the worker sends a
+  `start` message.
 
-An offer of the first kind waits in the phase STARTED_AHEAD, and already has a lease. The server has only reserved
-the others. `node_starts_next` says whether the server supports `next`. The worker's *reserve* is the offers, of any
-kind, that it prefetches beyond its slots.
+The other methods *release* offers: they return them to the server, so that another worker can run them.
 """
 
 import math
@@ -33,7 +34,7 @@ class Offers:
         self._leases = leases
         self._run = run
         self.reserve: Reserve | None = None  # None unless the worker, the server and the namespace all allow one.
-        # The attempts that have snoozed with a `hold`, which the server may not have committed yet.
+        # The attempts that have snoozed with a `hold`. The server may not have committed those holds yet.
         self._holding: list[Attempt] = []
 
     @property
@@ -82,7 +83,7 @@ class Offers:
             self.release(waiting)
 
     def release(self, offers: Iterable[Attempt]) -> None:
-        """Return offers to the server. One that it has started has a lease, so it is kept until the reply."""
+        """Return offers to the server. A started offer has a lease, so it stays in `slots` until the server replies."""
         for attempt in offers:
             if attempt.phase is Phase.STARTED_AHEAD:
                 attempt.phase = Phase.RELEASING
@@ -91,9 +92,10 @@ class Offers:
             self._outgoing.releases.append(attempt)
 
     def hold_queue_of(self, attempt: Attempt) -> None:
-        """Release the offers from the queue of an attempt that has snoozed with a `hold`, which pauses that queue.
+        """Release the offers from the attempt's queue, because the attempt has snoozed with a `hold`.
 
-        This also applies to the hold of a single fairness key, because offers do not name their key.
+        A hold pauses the queue, so the offers that this worker already has must not start either. A hold may be for a
+        single fairness key. All offers from the queue are released even then, because offers do not name their key.
         """
         self._holding.append(attempt)
         self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
@@ -107,11 +109,15 @@ class Offers:
         return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 
     def release_started(self) -> None:
-        """Release the waiting offers that the server has already started. It never takes those back by itself."""
+        """Release the waiting offers that the server has started. By itself, it takes back only reserved ones."""
         self.release([attempt for attempt in self._slots if attempt.phase is Phase.STARTED_AHEAD])
 
     def drop_all(self) -> None:
-        """Give up all offers, before a message that makes the server release the reservations."""
+        """Give up all offers, because the worker drains or pauses.
+
+        Reserved offers are simply forgotten. The `drain` or `resize` message that follows makes the server release
+        them.
+        """
         self.release_started()
         for attempt in self._slots.offers():
             self._slots.remove(attempt)

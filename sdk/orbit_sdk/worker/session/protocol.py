@@ -3,23 +3,25 @@
 The worker passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
 `progress`, `step`), then calls `frames` to get the messages to send. The protocol calls the runtime through `Host`.
 
-An *offer* is the message that sends a task to the worker. The state has these parts: `Connection` (one connection),
-`Slots` (the attempts), `Offers` (how offers get slots), `Outgoing` (what waits to be sent), `Requests` (what waits for
-a reply), `LateWork` (attempts without a lease) and `Inquiries` (questions about UNKNOWN tasks). `Renewals`,
-`ItemReplies`, `Resumption` and `HandlerControl` each do one job on those parts.
+A task normally takes this path:
 
-- A handler runs only after the server has started its attempt. `start` and `finish` are idempotent, so both are resent
-  after a reconnect. A worker with a slot for every offer lets the server start retryable tasks with the offer.
-- A lease does not depend on a connection: an attempt can be renewed and finished over any connection.
-- If the server replies that a lease is LOST, the attempt is `lost` and its handler is cancelled. If the handler has a
-  result after all, that is sent as a *late* one. A report with the outcome LOST (a *loss report*) goes the other way:
-  it tells the server that a handler ended without a result.
-- The worker times each lease from when its `start` or `renew` was sent, so that it cancels a handler before another
-  worker gets the task. The attempt is then `expired`. A result is still sent, and the server accepts or rejects it.
-- The event `left_to_its_lease` means that the worker reports nothing about an attempt, and lets its lease expire.
-- If the server supports it (`starts_next`), a `finish` also starts the attempt that takes over the slot: the
-  *successor*.
-- A connection `follows_drain` if it was opened after the drain, only to report attempts that have lost their lease.
+1. The server offers it (`_on_offer`), and it waits for a *slot*, the room for one running handler.
+2. `frames` sends `start`, and the handler runs once the server has replied. A worker with a slot for every offer can
+   skip this: it lets the server start retryable tasks with the offer.
+3. While the handler runs, `frames` renews the attempt's lease.
+4. `report` queues the outcome, and `frames` sends it in a `finish`. That message can also start the *successor*, the
+   attempt that takes over the slot.
+
+A lease does not depend on a connection. After a reconnect, the worker renews its leases on the new connection, and
+resends each unanswered `start` and `finish`. Both are idempotent.
+
+A handler is cancelled if its lease ends first, which the worker can notice in two ways:
+
+- The attempt is `expired`: the lease has ended by the worker's clock. That clock counts from when `start` or `renew`
+  was sent, so the handler is cancelled before another worker can get the task. A result is still sent, and the server
+  accepts or rejects it.
+- The attempt is `lost`: the server has replied that the lease is gone. If the handler has a result after all, that is
+  sent as a *late* result (`report_late`).
 """
 
 import enum
@@ -76,16 +78,20 @@ class WorkerProtocol:
         self.session_id: str | None = None
         self.node_id = ""
         self._dialect = Dialect.CURRENT  # Which fields `hello` has. Older servers refuse the newer ones.
-        self._accepted_loss_reports = False  # Whether the latest server accepted them. This outlasts the connection.
-        self._greatest_offered_id = ""  # Attempt IDs grow, and offers arrive in their order.
+        # Whether the latest server accepted the outcome LOST. `messages_after_exit` needs it after the connection ends.
+        self._accepted_loss_reports = False
+        # Attempt IDs grow, so after a reconnect, this shows which of the server's offers never arrived.
+        self._greatest_offered_id = ""
 
-        self.connection = Connection()
-        self.slots = Slots(profile.concurrency, profile.max_starts)
+        self.connection = Connection()  # The timers, and what the current server supports.
+        self.slots = Slots(profile.concurrency, profile.max_starts)  # The attempts, and the slots that they occupy.
         self.leases = LeaseClock()
-        self._requests = Requests()
-        self._outgoing = Outgoing(self._requests)
-        self._late = LateWork()
+        self._requests = Requests()  # What waits for a reply.
+        self._outgoing = Outgoing(self._requests)  # What waits to be sent.
+        self._late = LateWork()  # What remains to be sent about attempts that have lost their lease.
         self.inquiries = Inquiries(self._requests, host.log_event)
+
+        # Each of these does one job on the state above.
         self._control = HandlerControl(host, self.slots, self._late, lambda: self.profile)
         self.offers = Offers(self.slots, self._outgoing, self.leases, self._control.run)
         self._renewals = Renewals(self.slots, self.leases, self._late, self._outgoing, self._requests)
@@ -122,11 +128,15 @@ class WorkerProtocol:
         """Begin a connection, and return the `hello` to send on it."""
         capacity = max(1, self._capacity())  # `hello` needs at least 1. A `resize` to 0 follows if necessary.
         self.connection = Connection.opened(now, capacity)
+        # A drained worker connects only to report attempts that have lost their lease, and wants no offers.
         self.connection.follows_drain = self.state is State.DRAINED
         return self.profile.hello(capacity, self.session_id, self._dialect, may_start=not self.draining)
 
     def fall_back_to_old_hello(self) -> bool:
-        """Omit more of the newer fields from the next `hello`. Returns False if all were already omitted."""
+        """Omit more of the newer fields from the next `hello`, after a server has refused the last one.
+
+        Returns False if all were already omitted.
+        """
         if self._dialect is Dialect.OLDEST:
             return False
         self._dialect = Dialect(self._dialect + 1)
@@ -179,9 +189,10 @@ class WorkerProtocol:
         return frames
 
     def _drop_loss_reports(self) -> None:
-        """Drop the queued LOST reports, which this server does not support. Their leases expire instead.
+        """Drop the queued reports with the outcome LOST, because this server does not support that outcome.
 
-        This is decided just before sending, because a report may be resent to an older server.
+        Such a report says that a handler ended without a result. Without it, the attempt's lease expires instead. This
+        is decided just before sending, because a report may be resent to an older server.
         """
         finishes = self._outgoing.finishes
         losses = [attempt for attempt in finishes if attempt.report is not None and attempt.report.outcome == "LOST"]
@@ -189,7 +200,7 @@ class WorkerProtocol:
             finishes.remove(attempt)
             self._late.finishes.discard(attempt)
             self._control.discard(attempt, "left_to_its_lease")
-            if attempt.successor is not None:
+            if attempt.successor is not None:  # The dropped `finish` would have started it.
                 self._outgoing.starts.append(attempt.successor)
 
     def _refuse_snoozes(self) -> None:
@@ -220,7 +231,11 @@ class WorkerProtocol:
         return self.paused or self.connection.follows_drain
 
     def _capacity(self) -> int:
-        """Return the capacity to announce. The server does not count handlers that have lost their lease."""
+        """Return the capacity to announce, without the reserve.
+
+        A handler that has lost its lease still occupies a slot, but the server no longer counts it. So the worker
+        subtracts such handlers itself.
+        """
         if self._wants_no_offers:
             return 0
         return max(0, self.profile.capacity - self.slots.running_without_lease)
@@ -247,6 +262,7 @@ class WorkerProtocol:
         attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"], offered_at=now)
         self._greatest_offered_id = max(self._greatest_offered_id, attempt.attempt_id)
         if self.offers.reserve is not None:
+            # A task that uses a permit would keep other tasks waiting while it sat in the reserve.
             is_limited = "resource_key" in attempt.task or message.get("limited", False)
             self.offers.reserve.task_offered(now, is_limited=is_limited)
         is_draining = self.draining or self.connection.state is ConnectionState.NODE_DRAINING
@@ -262,7 +278,8 @@ class WorkerProtocol:
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
         """Run an attempt that the server started with its offer, queue it for a slot, or release it.
 
-        The attempt already has a lease, so it takes a free slot even during a drain.
+        The attempt already has a lease, so it takes a free slot even during a drain or a pause. `may_wait` is false at
+        those times, and an attempt that finds no free slot is then released.
         """
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
         # A task of this worker may have just asked for a hold on the queue, which the server did not know yet.
@@ -433,14 +450,15 @@ class WorkerProtocol:
     # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
-        """Queue a handler's result. Without a `report`, the lease is left to expire."""
+        """Free the slot of a handler that has ended, and queue its outcome. `report` is None if it has none."""
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
-        # `reports_its_end`: the server delays a retry, or the next task of a sequence, until this handler has ended.
         if attempt.reports_its_end and has_given_up_lease:
+            # The server delays a retry, or the next task of a sequence, until it hears that this handler has ended.
             self.slots.remove(attempt)
             self.report_late(attempt, report)
         elif report is None or (attempt.lost and report.outcome == "LOST"):
+            # There is no result to send. The worker forgets the attempt, and lets its lease expire if it has not yet.
             self._late.running.discard(attempt)
             self._control.discard(attempt, "left_to_its_lease")
         elif attempt.lost:
@@ -477,7 +495,7 @@ class WorkerProtocol:
             self._control.log_attempt("result_discarded", attempt)
 
     def abandon(self, attempt: Attempt) -> None:
-        """Free the slot of a stuck handler. When it ends, call `report_late` instead of `report`."""
+        """Free the slot of a cancelled handler that does not stop. When it ends, call `report_late`, not `report`."""
         if not attempt.lost:
             self._control.lose_lease(attempt)
             attempt.renew_at = 0.0  # If renewals continue, send one at once, so that operators see that it runs.
@@ -506,7 +524,7 @@ class WorkerProtocol:
         elif report.event == "DONE" and report.name == attempt.open_step and self._late.are_results_accepted:
             self._late.steps.add(report)
         if attempt.expired or attempt.attempt_id not in self.slots:
-            attempt.fail_pending_steps()
+            attempt.fail_pending_steps()  # Without a lease, the handler must not go on to its next step.
         if self._is_worth_sending(report):
             self._outgoing.steps.append(report)
 
@@ -531,9 +549,11 @@ class WorkerProtocol:
         self.offers.drop_all()
 
     def messages_after_exit(self) -> list[str]:
-        """Return the messages that report the running handlers as stopped, on a new connection. Each needs its reply.
+        """Return the messages that report the handlers which are still running as stopped.
 
-        `drain` comes before `finish`, so that the retries are not offered to that connection.
+        Only the end of this process stops those handlers. So another program sends the messages afterwards, one at a
+        time, on a new connection (see `stopping/exit_reports.py`). `drain` comes before `finish`, so that the tasks'
+        retries are not offered to that connection.
         """
         with_lease = [attempt for attempt in self.slots if attempt.phase is Phase.RUNNING]
         running = deque([*with_lease, *self._late.running])

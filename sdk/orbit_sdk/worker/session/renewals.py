@@ -64,9 +64,8 @@ class Renewals:
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
         """Return one `renew` for these attempts, and schedule their next renewals."""
         for attempt in attempts:
-            # A Celery task that is not safe to repeat may run on after its lease is lost. The server then delays the
-            # task's next run until this attempt ends, hence `is_awaited`. Such an attempt is renewed at every scan,
-            # because only the reply to a renewal tells the worker that the task must stop.
+            # A Celery task that is not safe to repeat (`is_awaited`) may run on after its lease is lost. Only the reply
+            # to a renewal can tell the worker that it must stop after all. So it is renewed again at the next scan.
             is_polling = attempt.lost and attempt.is_awaited
             attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
         return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)

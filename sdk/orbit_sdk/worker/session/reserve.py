@@ -1,10 +1,15 @@
 """Decides the size of a worker's *reserve*: the tasks that it takes beyond its slots.
 
-A task from the reserve takes over a slot without waiting for a claim. It is also unavailable to other workers, so the
-reserve has only what this worker will start soon, judging by its recent finishes.
+Without a reserve, a slot is idle from one task's finish until the offer of the next. That time is called a *refill*.
+With a reserve, the next task is there already. But no other worker can run a task while it waits in the reserve, so the
+reserve should have only what this worker will start soon.
 
-A *refill* is the time from a finish until the offer that replaces it. Every period below grows with that time, because
-a slow server confirms finishes and sends offers in batches that are further apart.
+`review` therefore measures how fast tasks have finished lately, and sizes the reserve to last for COVERED_SECONDS. For
+example, 200 finishes per second give a reserve of about 20 tasks, if the worker has enough slots. If the tasks in
+the reserve wait for too long nevertheless, `review` has them released to the server.
+
+A slow server confirms finishes and sends offers in batches that are further apart. So that this does not look like a
+slow task, the periods below are extended by the measured refill.
 
 This code does no I/O, and its callers (`Offers` and `WorkerProtocol`) pass in the time.
 """
@@ -86,7 +91,10 @@ class Reserve:
         return must_release
 
     def _release_at(self, waiting_since: float) -> float:
-        """Return when the waiting tasks must be released, if the oldest was offered at `waiting_since`."""
+        """Return when the waiting tasks must be released, if the oldest was offered at `waiting_since`.
+
+        That is when no task has finished for too long (a stall), or when the oldest has waited for too long.
+        """
         stalled_since = max(waiting_since, self._finished_at[-1]) if self._finished_at else waiting_since
         stalled_at = stalled_since + STALL_SECONDS_MAX + self._refill_seconds
         overdue_at = waiting_since + WAIT_SECONDS_MAX + 2 * self._refill_seconds

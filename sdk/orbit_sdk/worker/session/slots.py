@@ -31,7 +31,8 @@ class Slots:
     server acknowledges its result or its lease is lost.
 
     The server counts an attempt as running until it has committed the `finish`. Until then the slot is free but not
-    *settled*: if another start were committed first, a crash could leave more UNKNOWN tasks than there are slots.
+    *settled*, and no separate `start` should use it. Suppose that a worker with one slot has finished A, and that the
+    start of B is committed before the finish of A. If the worker crashed then, both tasks could become UNKNOWN.
     """
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
@@ -42,7 +43,8 @@ class Slots:
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
         self.running = 0  # Running handlers, including those that lost their lease.
         self.running_without_lease = 0
-        # Slots whose child process is still starting. They get no task, because its timeout would run in the meantime.
+        # Slots whose child process is still starting, as counted by `Runtime`. They get no task yet, because the task's
+        # timeout would run in the meantime.
         self.unready = 0
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
@@ -71,7 +73,10 @@ class Slots:
 
     @property
     def leased(self) -> list[Attempt]:
-        """The attempts to renew. A lease begins before the reply to `start`, which can wait behind bulk data."""
+        """The attempts to renew.
+
+        STARTING ones are included. Their leases begin when the server commits the start, and its reply can be delayed.
+        """
         return [attempt for attempt in self if attempt.phase in (Phase.STARTING, Phase.RUNNING, Phase.REPORTING)]
 
     # -- The table of attempts

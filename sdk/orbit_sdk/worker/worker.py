@@ -89,7 +89,7 @@ class Worker:
         token = Secret(token)  # This keeps the token out of tracebacks that show local variables.
         credentials = credentials or Credentials(url=url, token=token)
         self.concurrency = checked_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
-        self._keeps_reserve = prefetch is None
+        self._keeps_reserve = prefetch is None  # An explicit `prefetch` is a fixed limit, with no reserve on top.
         prefetch = concurrency if prefetch is None else prefetch
         self.prefetch = checked_integer(prefetch, "prefetch", concurrency, CAPACITY_MAX)
         self.normal_reserved_slots = checked_integer(normal_reserved_slots, "normal_reserved_slots", 0, prefetch - 1)
@@ -119,7 +119,8 @@ class Worker:
             self.credentials = self.credentials.for_running_node()
         self.on_beat: Callable[[Beat], None] = lambda beat: None  # Reports to a supervisor or a health check.
         self._recycling: Recycling | None = None  # Set in a supervised process.
-        self._runtime: Runtime | None = None
+        self._runtime: Runtime | None = None  # Set while the worker runs.
+        # The background thread of `start`, and what its run raised or returned, for `join`.
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
         self._unfinished = 0
@@ -346,8 +347,9 @@ class Worker:
     def _normal_reserved_capacity(self) -> int:
         """Return the `normal_reserved_slots` to announce, which include the capacity for prefetched tasks.
 
-        Orbit lets urgent tasks (priority above 0) fill all of `prefetch` except the announced number. If that number
-        did not include the prefetched capacity, the worker could get enough urgent tasks to fill the reserved slots.
+        Orbit lets urgent tasks (priority above 0) fill all of `prefetch` except the announced number. Suppose that a
+        worker has 10 slots, of which 2 are reserved, and a `prefetch` of 15. If it announced 2, it could get 13 urgent
+        tasks, which would fill every slot. So it announces 7, and gets at most 8.
         """
         reserved = self.normal_reserved_slots
         if 0 < reserved < self.concurrency:
@@ -413,7 +415,8 @@ def _knowing_queue(credentials: Credentials, queue: str) -> Credentials:
     """Return the credentials, with the queue's id added from Orbit if they do not list its name."""
     with suppress(UnknownQueue):
         _queue_id_with_retries(credentials, queue)
-        return credentials
+        return credentials  # They know the queue already.
+    # This copy asks Orbit for a name that it lacks, and remembers the answer in its `queues`.
     with_lookup = with_queue_lookup(credentials)
     try:
         _queue_id_with_retries(with_lookup, queue)
@@ -447,7 +450,11 @@ def _check_libraries() -> None:
 
 
 class ExtensibleWorker(Worker):
-    """The worker of the Django integration. This is a subclass so that `announce` is not part of the public API."""
+    """The worker of the Django and Celery integrations. It is a subclass so that these methods are not public API.
+
+    The Django integration calls `announce` when it discovers a task that the worker did not know at its start. The
+    Celery integration uses the hooks from `use_pool` to `drain_within` to behave like `celery worker`.
+    """
 
     adopts_queues = True  # False if the command line names the queues.
 
@@ -505,6 +512,6 @@ class ExtensibleWorker(Worker):
         return [] if runtime is None else runtime.child_pids()
 
     def is_saturated(self) -> bool:
-        """Whether the worker runs in this process and has no free slot. Any thread may ask."""
+        """Whether the worker runs in this process and has no free slot. The outbox relay asks, from its own thread."""
         runtime = self._runtime
         return runtime is not None and runtime.protocol.slots.free <= 0

@@ -1,13 +1,16 @@
-"""Notices handlers, observers and event loops that block, and decides how the worker recovers.
+"""Notices code that blocks in a worker, and decides how the worker recovers.
 
-*Observers* are the code that reacts to an outcome, such as log handlers and signal receivers. Python cannot end a
-thread that blocks, so the worker works around it, and has its process replaced when too many do.
+Python cannot end a thread that blocks. So the worker works around such a thread, and has its process replaced when
+there are too many. `check` looks for three kinds of blockage:
 
-Three event loops can block: the connection's, the one of all coroutine handlers (`intake.is_loop_blocked`), and
-`lasting_loop`, which async Django tasks share.
+1. Observers that block after a handler has ended. The outcome is reported without waiting for them, and the attempt
+   then *lingers*. If it lingers for so long that it is not expected to end, it *hangs*.
+2. A coroutine handler that blocks the event loop which all coroutine handlers share. The worker stops asking for such
+   tasks, and returns those that have not begun.
+3. A cancelled handler that does not stop. It is *stuck* if it still runs `stuck.GRACE_SECONDS` after its attempt has
+   ended, and its slot is then given to another task.
 
-An attempt *lingers* if its outcome is reported while its observers still run, and *hangs* if it has lingered for too
-long. A cancelled handler is *stuck* if it has not stopped within `stuck.GRACE_SECONDS` of its attempt's end.
+The connection has an event loop of its own. If that one was blocked, `report_stall` can only log it afterwards.
 """
 
 import math
@@ -47,7 +50,7 @@ class BlockageMonitor:
     def check(self, now: float) -> None:
         """Run the checks that apply at the moment. The worker calls this regularly."""
         self._check_observers(now)
-        if self._attempts or self._intake.is_loop_blocked:
+        if self._attempts or self._intake.is_loop_blocked:  # An idle worker must still notice the loop's recovery.
             self._check_coroutine_loop(now)
         if self._attempts.stuck.watching:  # A cancelled handler has not ended yet.
             self._check_cancelled_handlers(now)
@@ -64,10 +67,13 @@ class BlockageMonitor:
 
     def _check_observers(self, now: float) -> None:
         """Report the outcomes whose observers take too long, and have the process replaced if too many hang."""
-        self._attempts.report_known_outcomes(now, self._shutdown.drain_ends_at or math.inf)
+        self._attempts.report_known_outcomes(now, drain_ends_at=self._shutdown.drain_ends_at or math.inf)
         self._intake.update_pause()  # The worker takes no tasks while too many attempts linger.
-        hanging = self._attempts.lingering.hanging(now)
-        if hanging > self._protocol.profile.concurrency or (hanging and self._intake.is_loop_blocked):
+        hanging_count = self._attempts.lingering.hanging(now)
+        too_many_hang = hanging_count > self._protocol.profile.concurrency
+        # One hanging observer is enough if it blocks the loop of all coroutine handlers.
+        may_block_loop = hanging_count > 0 and self._intake.is_loop_blocked
+        if too_many_hang or may_block_loop:
             self._shutdown.replace_process(OBSERVERS_BLOCKED)
 
     def _check_coroutine_loop(self, now: float) -> None:
@@ -87,6 +93,7 @@ class BlockageMonitor:
             if self._attempts.run_in(attempt) is RunIn.COROUTINE and self._intake.is_loop_blocked:
                 # The loop cannot be replaced, because the program's clients and locks are bound to it.
                 self._shutdown.drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
+        # Async Django tasks share yet another event loop, `lasting_loop`.
         if stuck_handlers and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
             self._shutdown.drain_for_restart("a task blocks the event loop of other async Django tasks")
         # One outage can leave a stuck handler in every slot, which must not stop the worker. It takes more than that.

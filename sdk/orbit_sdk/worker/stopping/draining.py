@@ -1,10 +1,13 @@
 """Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
 
-A draining worker takes no new tasks, and waits for the running ones. *Recycling* is a drain without a time limit, after
-which a supervisor replaces the process.
+A draining worker takes no new tasks, and waits for the running ones. Normally the server then confirms the drain, and
+the run ends. If the drain timeout comes first, `_end_drain` kills the busy child processes and closes the connection
+with `link.exit()`, which also ends the run.
 
-`Stopping` records the reasons to stop. Its `stop`, `drain` and `restart` return True only for the first reason that
-starts the drain timeout. `link.exit()` closes the connection, which ends the run. Times are values of `elapsed()`.
+A worker also drains when its process must be replaced, because it has reached a limit or its handlers block. Under a
+supervisor, that drain usually has no time limit, because a new process takes over meanwhile. This is *recycling*.
+
+Times are values of `elapsed()`.
 """
 
 import asyncio
@@ -27,7 +30,11 @@ OBSERVER_POLL_SECONDS = 0.2
 
 
 class Shutdown:
-    """Carries out what `Stopping` decides. It belongs to the event loop in which it is created."""
+    """Carries out the drain of one run. It belongs to the event loop in which it is created.
+
+    Several reasons to stop can arrive, and `stopping` records them. Its `stop`, `drain` and `restart` return True only
+    for the first reason that has a timeout, so the drain timeout begins once.
+    """
 
     def __init__(
         self,
@@ -57,14 +64,15 @@ class Shutdown:
 
     def stop(self) -> None:
         """Drain and exit. A second call exits immediately."""
-        if StopReason.STOP_REQUESTED in self._stopping.reasons:
+        is_second_call = StopReason.STOP_REQUESTED in self._stopping.reasons
+        if is_second_call:
             self.drain_ends_at = elapsed()
             self._end_drain()
         if self._stopping.stop(elapsed()):
             self._begin_drain()
 
     def drain(self) -> None:
-        """Like the first `stop`, however often it is called."""
+        """Drain and exit. Unlike with `stop`, a second call changes nothing."""
         if self._stopping.drain(elapsed()):
             self._begin_drain()
 
@@ -74,9 +82,12 @@ class Shutdown:
         self._limit_drain(seconds)
 
     async def wait_for_observers(self) -> None:
-        """Wait for the observers of reported outcomes, such as signal receivers, until they hang or the drain ends."""
-        lingering = self._attempts.lingering
-        # `lingering` has the attempts whose observers still run. `hanging` counts those not expected to end.
+        """Wait for the observers that still run after their outcomes were reported, before the run ends.
+
+        This gives up when the drain times out, or when all remaining observers hang: they have run for so long that
+        they are not expected to end.
+        """
+        lingering = self._attempts.lingering  # The attempts whose observers still run.
         while len(lingering) > lingering.hanging(elapsed()):
             has_drain_ended = elapsed() >= (self.drain_ends_at or math.inf)
             if has_drain_ended or StopReason.CRASHED in self._stopping.reasons:
@@ -89,7 +100,7 @@ class Shutdown:
 
     def _begin_drain(self) -> None:
         seconds = self._drain_timeout
-        unlimited = {"unlimited": True} if seconds == math.inf else {}
+        unlimited = {"unlimited": True} if seconds == math.inf else {}  # The log has this field only if it is true.
         self._log_event("draining", running=self._protocol.slots.running, drain_timeout=f"{seconds:g}", **unlimited)
         self._protocol.drain()
         self._limit_drain(seconds)
@@ -104,7 +115,8 @@ class Shutdown:
     def _end_drain(self) -> None:
         """Kill the busy child processes, and exit once their attempts are reported.
 
-        Unlike a thread, a child can be killed, so Orbit need not wait for its lease.
+        A killed child has certainly stopped, so its attempt can be reported now, and Orbit need not wait for the lease
+        to expire. A handler in a thread cannot be killed. It is reported after the process has exited.
         """
         in_children = [attempt for attempt in self._protocol.slots if self._attempts.run_in(attempt) is RunIn.PROCESS]
         self._interrupted.update(in_children)

@@ -55,7 +55,7 @@ class ProcessExit:
 
     @property
     def awaits_reports(self) -> bool:
-        """Whether the process will become the waiter, which then stops the server."""
+        """Whether the process will become the waiter. If so, the waiter stops the server in the command's place."""
         return self._is_command and bool(self._running_reporters()) and _WAITER.exists()
 
     def report_afterwards(self, protocol: WorkerProtocol, credentials: Credentials) -> None:
@@ -75,7 +75,11 @@ class ProcessExit:
 
     @contextmanager
     def as_command(self, status_of_return: Callable[[], int] = lambda: 0) -> Iterator[None]:
-        """Run a block after which the process exits, and make that exit wait for the reports."""
+        """Run a command's main block, and make the exit that follows it wait for the reports.
+
+        The waiter will exit in the command's place, so it needs the command's exit status. If the block raises nothing,
+        `status_of_return` gives that status.
+        """
         self._is_command = True
         status = 1
         try:
@@ -105,7 +109,11 @@ class ProcessExit:
         return [reporter for reporter in self._reporters if reporter.poll() is None]
 
     def _wait_at_exit(self, status: int) -> None:
-        """When the interpreter exits, run its exit handlers and become the waiter, without joining any thread."""
+        """Arrange for this process to become the waiter when the interpreter exits.
+
+        Python would first join its threads, and a handler that still runs would block that. So `leave` runs before the
+        threads are joined, and calls the exit handlers itself.
+        """
         # Once started, the timer ends the process even if `leave` blocks.
         timer = ExitTimer(status, before_exit=lambda: self.exit_now(status))
 
@@ -138,6 +146,7 @@ class ProcessExit:
                 node.channel.set_inheritable(True)
             # A repeated signal must not end the waiter. Celery uses SIGQUIT too.
             signal.pthread_sigmask(signal.SIG_BLOCK, [*STOP_SIGNALS, signal.SIGQUIT])
+            # With -I and -S, the waiter ignores the environment and site-packages. It needs only the standard library.
             os.execv(sys.executable, [sys.executable, "-I", "-S", str(_WAITER), json.dumps(instructions)])  # noqa: S606
 
 

@@ -1,7 +1,8 @@
 """Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock.
 
-To *drain* is to take no new tasks and wait for the running ones. To *recycle* a process is to drain it so that its
-supervisor replaces it. The *handover* is the moment from which the replacement may start alongside it.
+`Shutdown` adds each reason, and *drains* the worker: it takes no new tasks, and waits for the running ones. The reasons
+decide whether the drain has a time limit, whether a task with steps may begin its next step, and when the supervisor is
+asked for a replacement. To *recycle* a process is to drain it only so that its supervisor replaces it.
 """
 
 import enum
@@ -63,14 +64,22 @@ class Stopping:
         self.error = error
 
     def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool:
-        """Whether a task should leave its next step to another worker."""
+        """Whether a task should end its attempt now, and leave its next step to another worker.
+
+        A task with steps asks this before each step, so that the drain timeout does not interrupt it in the middle of
+        one.
+        """
         if not self.has_deadline:
             return False
         # Handing a task back releases its resource key, so such a task first gets a chance to finish.
         return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
-        """Whether to ask the supervisor for another process. For recycling, only one call returns True."""
+        """Return whether to ask the supervisor now to start another process alongside this one.
+
+        A worker that needs a restart asks at once. One that is being recycled first gets HANDOVER_SECONDS to finish,
+        and asks only once.
+        """
         # While every slot is busy, a replacement would only exceed the concurrency.
         is_handover_due = now >= self._handover_at and has_free_slots
         is_due = is_handover_due or StopReason.RESTART_NEEDED in self.reasons

@@ -1,4 +1,12 @@
-"""Ends a command that runs with `--burst` once nothing is due. See docs/internals/decisions/burst-mode.md."""
+"""Ends a command that runs with `--burst` once nothing is due. See docs/internals/decisions/burst-mode.md.
+
+An idle worker does not show that the work is done. A task may still be in the outbox, or be due but not queued yet. A
+finished task may also need a follow-up task, which a background job has not submitted yet. So `Burst.run` polls:
+
+1. It asks Orbit what is due, and sends the outbox. If neither has any work, the command is *quiet*.
+2. When it is quiet, it runs the *chores*: the work that the command's background jobs may not have got to.
+3. Chores can enqueue tasks. Only if the command is still quiet after QUIET_ROUNDS rounds of them does the worker drain.
+"""
 
 import logging
 import os
@@ -29,25 +37,19 @@ _NAME_VARIABLE = "_ORBIT_BURST_WORKER"
 class Burst:
     """Decides when a command with `--burst` is done. It watches `worker`, or the supervised processes of that name.
 
-    It is *quiet* when Orbit has nothing due for the worker and the outbox has nothing to send. The command is done when
-    it is still quiet after QUIET_ROUNDS rounds of chores. The command supplies these functions, which may raise
-    OrbitError:
-
-    - `send` relays the outbox. It is told whether Orbit has work left, and returns whether it sent or still expects to
-      send anything.
-    - `chores` run when no task is left, and do what the background jobs may not have got to, such as sending mail.
-    - `updates` are the chores that also run between tasks.
-    - `finish` runs once, last.
+    The command supplies the functions below. Each of them may raise OrbitError.
     """
 
     client: OrbitClient
     worker: Worker
     health: Health
+    # Relays the outbox. It is told whether Orbit has work left, and returns whether it sent or still expects to send
+    # anything.
     send: Callable[[bool], bool] = lambda has_tasks: False
-    chores: Sequence[Callable[[], object]] = ()
-    finish: Callable[[], None] = lambda: None
-    updates: Sequence[Callable[[], object]] = ()
-    is_done: bool = field(default=False, init=False)
+    chores: Sequence[Callable[[], object]] = ()  # They run when the command is quiet, for example to send mail.
+    finish: Callable[[], None] = lambda: None  # It runs once, when all work is done.
+    updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
+    is_done: bool = field(default=False, init=False)  # The command reads it to tell this ending from a failure.
     _update_at: float = field(default=0.0, init=False)
     _worked_at: float = field(default_factory=time.monotonic, init=False)  # When Orbit last answered TASKS or NOTHING.
 
@@ -86,7 +88,11 @@ class Burst:
         return not is_sending and not has_work
 
     def _has_work(self) -> bool:
-        """Whether to keep waiting for Orbit. For anything but tasks, the wait lasts at most PATIENCE_SECONDS."""
+        """Ask Orbit whether it has work for which the command should keep running.
+
+        The command waits for tasks however long they take. Other due work may never get done, so the command waits for
+        it for at most PATIENCE_SECONDS.
+        """
         due = self._ask()
         if due in ("TASKS", "NOTHING"):
             self._worked_at = time.monotonic()
@@ -132,7 +138,10 @@ class Burst:
 
 
 def share_name(worker: Worker) -> None:
-    """Pass the worker's name to supervised processes. Orbit recognizes the command's running tasks by it."""
+    """Pass the worker's name to the supervised processes, which would otherwise each choose their own.
+
+    When `Burst` asks what is due, Orbit counts a running task only if a worker with the given name runs it.
+    """
     os.environ[_NAME_VARIABLE] = worker.name
 
 

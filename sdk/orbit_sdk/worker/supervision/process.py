@@ -1,8 +1,11 @@
 """Runs a command's worker in this process, either as a supervisor's child or on its own.
 
-A child has two sockets to its supervisor. On the *link* it sends notices, and when the link closes, it drains. On the
-*pulse* it sends *beats*, which show that its event loop runs. WorkerStuck means that the worker has drained because
-handlers stayed blocked, which only a new process can fix.
+A child uses `SupervisedProcess`, and has two sockets to its supervisor. On the *link* it sends notices, such as that it
+needs a replacement, and when the link closes, it drains. On the *pulse* it sends *beats*, which show that its event
+loop runs.
+
+Without a supervisor, the command calls `run_unsupervised`. If handlers stay blocked, the worker drains and raises
+WorkerStuck, because only a new process can help. `restarting_when_stuck` then starts the command again.
 """
 
 import os
@@ -132,15 +135,16 @@ def _inherited_socket(variable: str) -> socket.socket | None:
 def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] = lambda: False) -> int:
     """Run the worker until a signal stops it, and return the number of attempts left unfinished.
 
-    Unlike `worker.run`, it raises WorkerStuck only if no signal has asked the process to stop, and it keeps threads
-    that tasks have left running from delaying the exit.
+    Unlike `worker.run`, this keeps threads that tasks have left running from delaying the exit. If it has to cut the
+    exit short, it must choose the exit status itself. `is_done` helps with that: it returns whether the worker has
+    stopped because the work of `--burst` is done.
     """
     unfinished: int | None = None
     with stop_signals(worker.stop) as signals:  # `signals` lists the stop signals received so far.
         try:
             unfinished = worker.run(json=json, signals=False)
         except WorkerStuck as error:
-            if signals:
+            if signals:  # The process was asked to stop, so `restarting_when_stuck` must not start it again.
                 raise OrbitError(str(error)) from None
             raise
         finally:

@@ -19,9 +19,12 @@ _RELOADER_PID = "_ORBIT_RELOADER_PID"
 def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, str], *, is_service: bool = False) -> int:
     """Run `command`, with `environ` added to this process's own, until a signal. Returns the last child's exit code.
 
-    With `is_service`, this also returns when the child exits by itself, so that a process manager can restart the
-    command. A child that a signal has killed is still restarted here. After the first change of the code, `is_service`
-    has no effect.
+    The child is restarted when a file below `folder` changes, or when a signal has killed it. If it exits by itself,
+    the cause is probably an error in the code, so the reloader waits for the next change.
+
+    `is_service` says that a process manager may be running this command, in which case nobody will edit the code. So
+    if the child exits by itself, this returns, and the manager can restart the command. Once a file has changed,
+    somebody is evidently editing, and `is_service` no longer applies.
     """
     code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
@@ -64,8 +67,9 @@ def stop_with_reloader() -> None:
 def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int], is_service: bool) -> int:
     """Wait until the child must be restarted or the reloader must stop, and return the child's exit code.
 
-    A changed file or a request to stop makes the child drain, and a second request makes it exit. A child that ended by
-    itself (an error in the code) is not restarted before the code changes; a killed one is.
+    `seen` is the fingerprint of the code with which the child started. A changed file or a request to stop makes the
+    child drain, and a second request makes it exit. If the child has exited by itself, this goes on waiting for a
+    change, unless `is_service` is set.
     """
     changed = is_draining = False
     while True:

@@ -1,11 +1,14 @@
 """Keeps a number of worker processes running. Each one is the same command line, started again.
 
-The supervisor runs no task itself. It replaces a process that exits, asks to be replaced, or goes *silent*: its event
-loop sends no more beats. `child.py` is the supervisor's side of the link to a process, and `process.py` the other side.
+The supervisor runs no task itself. It polls its children (`child.py`), and `_maintain` handles each of these cases:
 
-A process is *steady* if it is connected to a server and needs no attention. It is *overdue*, and is killed, if it hangs
-during its startup, or is still silent after all its tasks have timed out. It sends the notices CONFIGURED (its worker
-starts), REPLACE (it drains, and another may start) and REFUSED (Orbit has refused its worker).
+- A child has exited. It is replaced, after a growing delay if it failed. But if it has a configuration error, or Orbit
+  has refused its worker, a replacement would fail too, so the supervisor stops.
+- A child is *overdue*, and is killed. It hangs during its startup, or is silent although all its tasks have timed out.
+- A child asks to be replaced, or is *silent*: its event loop has stopped sending its periodic beats. It may still be
+  running tasks, so it is left to drain while its replacement starts.
+
+While every child is *steady* (connected to a server, and in none of these cases), the supervisor polls less often.
 """
 
 import os
@@ -78,7 +81,7 @@ class Supervisor:
     processes: int
     log: EventLog
     worker: Worker  # It is not run, but has the same options as the children's workers.
-    on_beat: Callable[[Beat], None]
+    on_beat: Callable[[Beat], None]  # Passes the children's beats on to the health checks.
     _is_draining: bool = False
     _positions: list[_Position] = field(default_factory=list)
     _failure: OrbitError | None = None
@@ -173,8 +176,9 @@ class Supervisor:
     def _may_replace(self, position: _Position) -> bool:
         """Whether another process may start while the position's predecessors still drain.
 
-        None may start while the predecessors together run `concurrency` tasks, each counting as at least one. That
-        bounds the number of processes, and wastes no capacity, because the position's share of tasks is running.
+        Without a limit, long tasks could keep ever more draining processes alive. So no process starts while the
+        predecessors together run `concurrency` tasks. That wastes no capacity, because a position is meant to run just
+        that many. A predecessor without a task counts as running one, so that such processes cannot pile up either.
         """
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 
@@ -195,7 +199,7 @@ class Supervisor:
     def _on_exit(self, position: _Position, child: Child, status: int) -> None:
         """Decide what follows the exit of a position's process: a new one at once or later, or the supervisor's end."""
         name = f"worker process {child.process.pid}"
-        is_configured = Notice.CONFIGURED in child.notices
+        is_configured = Notice.CONFIGURED in child.notices  # It got as far as starting its worker.
         is_recycled = is_configured and status == 0  # Its worker ran and stopped cleanly, so it is replaced at once.
         if is_recycled or time.monotonic() - child.started_at >= STABLE_SECONDS:
             position.restart_seconds = RESTART_SECONDS_MIN

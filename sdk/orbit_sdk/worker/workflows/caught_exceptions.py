@@ -1,14 +1,18 @@
 """Decides which exceptions of steps are recorded, so that later attempts take the same path through the task's code.
 
-An exception is recorded when the task catches it and continues with a step, a wait or a child. Later attempts get the
-exception instead of running the step. The task may still raise that exception later, as after a cleanup step. A second
-record then *releases* the exception, so that a retry runs the step again.
+Suppose that the step "charge" raises, and the task catches that and runs the step "cancel order". If a later attempt
+ran "charge" again and it succeeded, the customer would pay for a canceled order. So the exception is recorded:
 
-A recorded exception is rebuilt from JSON, and may lack some of its data. A task *diverges* if it fails on such an
-exception although an earlier attempt handled the original. `Steps` has one `CaughtExceptions` for each attempt.
+1. `step_ended` notes that a step has raised. Nothing is stored yet, because the task may not catch the exception.
+2. `task_continues` records the exception when the task goes on to a step, a wait or a child.
+3. In a later attempt, `recorded` returns the exception, which is raised instead of running the step.
+4. The task may fail with the exception after all, as when it raises it again after a cleanup step. `release` then
+   writes a second record that cancels the first, so that a retry runs the step again.
 
-A *branch* is a thread or an asyncio task that the task's code has started. A *commit* is a future that resolves when
-Orbit has stored a record.
+A recorded exception is rebuilt from JSON, and may lack some of its data. The task's code may then fail on it, although
+it handled the original. The task has *diverged* in that case.
+
+`Steps` has one `CaughtExceptions` for each attempt.
 """
 
 import re
@@ -32,10 +36,11 @@ class _StepException:
     record_name: str
     error: Exception
     outer_step: str | None  # the step whose function called this one
-    # The other asyncio tasks that run the same function. They never see this exception, so cannot catch it.
+    # A *branch* is a thread or an asyncio task that the task's code has started. These are the other branches that run
+    # the same coroutine function. They never see this exception, so if they continue, that does not mean it was caught.
     siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
-    commit: Future[None] | None = None  # None unless this attempt wrote the record.
+    commit: Future[None] | None = None  # Resolves when Orbit has stored the record. None unless this attempt wrote it.
     may_diverge: bool = False  # It was rebuilt in part, and the task has not continued after it yet.
     led_to_other_work: bool = False  # The task has since done something other than sleep or try the step again.
     led_to_sleep: bool = False  # The task has since slept, before any other work.
@@ -71,19 +76,24 @@ class CaughtExceptions:
         with self._lock:
             while (name := self._next_name(step)) in self._done:
                 self._numbers[step] += 1
-                if step_codec.release_name(name) in self._done:
+                is_released = step_codec.release_name(name) in self._done
+                if is_released:
                     continue
                 record = step_codec.decode_exception(self._done[name])
                 error = rebuilt(record)
+                has_lost_data = not is_faithful(error, record)
                 # A branch's exception may have been recorded only because another branch continued. The task may never
-                # have handled it, so failing on it is no divergence. `is_faithful`: the rebuilding has lost nothing.
-                may_diverge = not is_faithful(error, record) and not in_branch()
+                # have handled it, so failing on it is no divergence.
+                may_diverge = has_lost_data and not in_branch()
                 self._add(_StepException(step, name, error, outer_step, is_recorded=True, may_diverge=may_diverge))
                 return error
         return None
 
     def step_ended(self, step: str, error: Exception | None, *, outer_step: str | None) -> None:
-        """Note that a step has returned or raised `error`. This replaces the exceptions of the steps inside it."""
+        """Note that a step has returned, or has raised `error`.
+
+        The exceptions of the steps inside it are forgotten, because the task's code sees only this step's outcome.
+        """
         with self._lock:
             self._raised = [raised for raised in self._raised if raised.outer_step != step]
             if error is None:
@@ -116,11 +126,15 @@ class CaughtExceptions:
 
     @property
     def errors(self) -> list[Exception]:
+        """The exceptions that this object keeps alive. Their frames are cleared after the attempt, to free memory."""
         return [raised.error for raised in (*self._raised, *self._failures_in_a_row)]
 
     @property
     def diverged_step(self) -> str | None:
-        """The first step whose partly rebuilt exception the task has not got past. Read it once the task has failed."""
+        """The step whose exception has made the task diverge, if any. Read it only once the task has failed.
+
+        That exception was rebuilt with some data missing, and the task has not continued since it was raised.
+        """
         for raised in self._raised:
             if raised.may_diverge:
                 return raised.step
@@ -129,14 +143,20 @@ class CaughtExceptions:
     def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
         """Release the exceptions that led to `error`, so that their steps run again. Return the commits to wait for.
 
-        `error` ends `outer_step`, or the attempt if that is None. An exception led to it if it is `error` itself or one
-        of its causes. If the task has done no other work since the exception, it is also enough that `error` was raised
-        while handling it, or that the task retried the step in a loop without success.
+        `error` ends `outer_step`, or the whole attempt if `outer_step` is None. A step's exception led to `error` in
+        three cases:
+
+        - It is `error` itself or one of its causes, as after `raise` or `raise Other from exception`.
+        - `error` was raised while the exception was being handled.
+        - The task tried the step in a loop, and gave up.
+
+        The last two do not count if the task has done other work since the exception. That work, such as "cancel
+        order", may rely on the step's failure.
         """
         with self._lock:
             cause_ids = _chain(error, "__cause__")
             handled_ids = _chain(error, "__context__")
-            # These steps were tried in a loop, and no step has succeeded since. So the loop has used up its tries.
+            # These steps were tried in a loop, and no step has succeeded since. So the loop has given up.
             abandoned_steps = _retried_steps(self._failures_in_a_row)
 
             def led_to_error(raised: _StepException) -> bool:

@@ -1,4 +1,9 @@
-"""Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`."""
+"""Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`.
+
+A child is given as a handler's name with a payload, or as an App task or a Django task with arguments. `build_child`
+turns each of these into a submission, which `publishing.py` sends. For a gather, `adopt` first checks that the parent
+can wait for the children, and `with_restored_result` later converts their results from JSON to the declared types.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,7 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
         publisher.expect(handler)  # A hook for publishers that run children themselves, as in tests.
         version = options.get("version") or child.handler_version
-        # Remember how to convert this child's result, for `with_restored_result`.
+        # A submission does not refer to its task. So the parent remembers how to convert the child's result.
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides = _overridden_fields(child, options)
     child = replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)

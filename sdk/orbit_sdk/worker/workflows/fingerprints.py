@@ -83,7 +83,11 @@ def are_identical(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> 
 
 
 def call_site(frame: FrameType | None) -> str:
-    """Return a digest of the code from the handler down to `frame`. File names and places in a file do not count."""
+    """Return a digest of the task's code from the handler down to `frame`, where it calls `ctx.gather`.
+
+    A loose match requires the same call site. Otherwise, after a deploy, a new gather whose children differ only in a
+    UUID could get the results of an old one. File names and the places of functions in their files do not count.
+    """
     parts = []
     while frame is not None:
         module = frame.f_globals.get("__name__", "")

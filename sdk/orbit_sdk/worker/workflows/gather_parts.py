@@ -1,10 +1,14 @@
-"""Remembers which children a gather has submitted, while it waits for queue capacity for the others.
+"""Remembers which children a call of `ctx.gather` has submitted, while it waits for queue capacity for the others.
 
-Each wait records a *part*: the children that were accepted since the previous part. Later attempts skip those children,
-and so does a replay of the task. A replay has other idempotency keys, so it would otherwise run those children again.
+Suppose that a gather has 1,000 children, and the queue has room for 400. The task records those 400 as a *part*, and
+waits. Each later attempt submits more, and records another part, until all are submitted.
 
-A *gather* is one call of `ctx.gather`, which submits child tasks and waits for them. A part's `order` is a digest of
-all the gather's children in their order. It is empty in a part that the server wrote when it created a replay.
+Within one task, idempotency keys would prevent duplicates anyway. But a replay of the task has other keys, so without
+the parts it would run the first children again.
+
+A part lists its children by their positions in the gather. The positions are valid only while the list of children
+stays the same, so a part also has a digest of that list, its `order`. When the server creates a replay, it writes a
+part for any children that were not recorded. It does not know the list, so the `order` of such a part is empty.
 """
 
 from collections.abc import Mapping
@@ -41,6 +45,7 @@ class GatherParts:
         return self._parts[0].parent_id if self._parts else None
 
     def has_part_of(self, parent_id: str) -> bool:
+        """Whether this task has submitted a part itself. A replay also inherits the parts of its original."""
         return any(part.parent_id == parent_id for part in self._parts)
 
     def have_order(self, order: str) -> bool:

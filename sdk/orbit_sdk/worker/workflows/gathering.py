@@ -1,12 +1,15 @@
 """Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt.
 
-The first attempt that reaches a gather submits the children, records their ids and suspends the task. A later attempt
-checks that it asks for the same children (see `fingerprints.py`), and reads their outcomes. If a queue is full,
-submitting takes several attempts (see `gather_parts.py`). `Steps.gather` calls this module.
+`Steps.gather` calls `Gathers.run` in every attempt that reaches the gather:
 
-A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
-a coroutine, and sends back each result. The *journal* has the task's records, and `journal.done` their values by name.
-`waits.suspended` returns the exception that ends the attempt until a time, or until the children have ended.
+1. The first attempt submits the children, records their ids in the task's journal, and suspends the task. If a queue is
+   full, submitting takes several attempts (see `gather_parts.py`).
+2. A later attempt runs the task's code from its start, and so builds the children again. `_match_children` checks that
+   they are the ones that were submitted.
+3. `_outcomes` reads the children's outcomes. If one has not ended, the task is suspended again.
+
+To suspend the task is to raise the exception from `waits.suspended`, which ends the attempt. The methods are `Work`
+generators, so that they serve both threads and coroutines: `yield Call(…)` has a function called, and gets its result.
 """
 
 from __future__ import annotations
@@ -83,10 +86,11 @@ class Gathers:
 
         Gathers inside a step are counted separately, because later attempts skip them once the step is recorded.
         """
-        # This is the record, if any, under the name that the gather would have outside a step.
-        unscoped = self._journal.done.get(step_codec.gather_name(self._counts[None] + 1))
-        if step_codec.is_gather_without_fingerprint(unscoped):
-            step = None  # Release 1.0.0 wrote that record, and it numbered all of a task's gathers in one series.
+        # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints. If the next name
+        # of that series has such a record, this gather keeps that name.
+        name_outside_step = step_codec.gather_name(self._counts[None] + 1)
+        if step_codec.is_gather_without_fingerprint(self._journal.done.get(name_outside_step)):
+            step = None
         self._counts[step] += 1
         return step_codec.gather_name(self._counts[step], step)
 
@@ -105,7 +109,8 @@ class Gathers:
         missing = [position for position in range(len(gather.children)) if position not in task_ids]
         try:
             submitted = yield Call(gather.submit, (missing,), blocks=True)
-        except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
+        except IdempotencyConflict as conflict:
+            # An earlier attempt submitted other children under the same keys, and was lost before it recorded them.
             raise _children_changed(gather.name) from conflict
         except BacklogFull as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
@@ -114,6 +119,7 @@ class Gathers:
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = [task_ids[position] for position in sorted(task_ids)]
+        # If a replay has inherited some of the children, the record names the original task as their parent.
         parent_id = parts.first_parent_id or self._task_id
         yield from self._journal.record(gather.name, GatherRecord(parent_id, str(fingerprint), children).encode())
 
@@ -135,9 +141,13 @@ class Gathers:
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
         """Record the children that this attempt added, and suspend the task until the full queue may have room.
 
-        Returns without waiting if the record would exceed the step limits, or if this task has no child yet. The
-        waiting parents count toward the queue's limit too. If parents without a child could wait, they could fill the
-        queue, and each would wait for another to end.
+        `accepted` has the ids of the added children by position, and `order` is the digest of all the children.
+
+        In two cases this returns without waiting, and the gather fails:
+
+        - The record would exceed the step limits.
+        - This task has not got any child into the queue. Waiting parents count toward the queue's limit too. If parents
+          without a child could wait, they could fill the queue, and each would wait for another to end.
         """
         if accepted:
             part = new_part(self._task_id, order, accepted)
@@ -153,8 +163,13 @@ class Gathers:
     def _match_children(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
         """Return for each child its position among the recorded ones. Raises Fail if the children differ.
 
-        A fingerprint has three digests of the children. `ordered` covers their order, `unordered` ignores it, and
-        `masked` ignores UUIDs and timestamps. Children that agree only in `masked` are a *loose* match.
+        The recorded `fingerprint` has three digests of the children, which are tried in turn:
+
+        - If `ordered` agrees, nothing has changed.
+        - If `unordered` agrees, only the order has changed, and the submitted tasks must be read to match them up.
+        - If `masked` agrees, the children differ only in UUIDs and timestamps. This is a *loose* match.
+
+        The fingerprint is empty in a record of release 1.0.0.
         """
         if len(task_ids) != len(gather.children):
             raise _children_changed(gather.name)
@@ -172,7 +187,7 @@ class Gathers:
         # The order has changed or the record has no fingerprint, so the submitted tasks themselves are compared.
         submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
         if submitted is None:  # They have been pruned.
-            if fingerprint:
+            if fingerprint:  # The order is known to have changed, and the old one can no longer be found out.
                 raise _children_changed(gather.name)
             return same_order  # Only their number was left to compare.
         order = positions(gather.children, submitted)

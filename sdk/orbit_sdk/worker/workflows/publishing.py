@@ -1,4 +1,9 @@
-"""Submits the child tasks of a running handler, and reads their outcomes."""
+"""Submits the child tasks of a running handler, and reads their outcomes, through Orbit's HTTP API.
+
+A retried parent submits its children again. Each child has the same idempotency key in every attempt, so Orbit returns
+the existing task. But an earlier attempt may have run under an older release of the SDK, which sent the same child in a
+slightly different form. Orbit reports that as a conflict, and `publish` then tries the older forms.
+"""
 
 import threading
 import time
@@ -64,7 +69,8 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        # The name and the declared priority of each App task that became a child. `publish` needs them.
+        # The name and the declared priority of each App task that became a child. `children.py` adds them, so that
+        # `publish` knows for which children an older release would have left the priority out.
         self.declared_priorities: set[tuple[str, int | None]] = set()
         self._lock = threading.Lock()
 
@@ -90,7 +96,7 @@ class ChildPublisher:
             self._creates_queues = True
 
     def expect(self, task: Any) -> None:
-        """Do nothing. This hook gets each App or Django task that becomes a child, for subclasses that run children."""
+        """Receive each App or Django task that becomes a child. Only a subclass that runs children needs this."""
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
         """Submit one child under an idempotency key. After a conflict, try the forms that older releases sent."""
@@ -127,7 +133,7 @@ class ChildPublisher:
     def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:
         """Yield the index and the id of each accepted item, and then raise the first refusal."""
         results = _retry_until_known(partial(self._submit_together, items))
-        if results is None:
+        if results is None:  # They must be submitted one at a time.
             for index, item in enumerate(items):
                 yield index, self.publish(item.key, item.task).task_id
             return
@@ -147,10 +153,11 @@ class ChildPublisher:
         # After a conflict, `publish` tries the forms that older releases sent.
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
-        # An item with an unknown outcome may have been accepted, so it matters even after a capacity error.
+        # Look past the items that were refused because a queue is full. A later item may have an unknown outcome. It
+        # may have been accepted, and the caller needs the ids of all accepted items.
         other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
         if other_failures and other_failures[0].to_repeat:  # Its outcome is unknown, or it was not attempted.
-            raise OutcomeUnknown(str(other_failures[0].error))
+            raise OutcomeUnknown(str(other_failures[0].error))  # `_retry_until_known` sends the batch again.
         return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
@@ -178,7 +185,10 @@ class ChildPublisher:
         return found
 
     def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
-        """Read the first task, then page through the children of its parent until the others have been seen."""
+        """Return these children of one parent by id, from the list of its children instead of one request for each.
+
+        The first task is read on its own, because it names the parent.
+        """
         first = self.client.get_task(task_ids[0])
         found: dict[str, TaskSummary] = {first.task_id: first}
         missing = set(task_ids[1:])

@@ -1,13 +1,16 @@
 """Implements `ctx.wait_for` and `ctx.wait_for_any`, so that each wait has the same outcome in every attempt.
 
-Orbit stores a signal among the task's records. A wait returns it if it is there, and otherwise suspends the task. A
-timeout is recorded too. A task may wait again after a timeout, so each of its waits needs a name of its own.
+Orbit stores a signal among the task's records, which `journal.done` has by name. A wait returns the signal if it is
+there, and otherwise suspends the task. If the wait times out, that is recorded too. Otherwise a late signal would make
+a later attempt take another path through the task's code.
 
-A wait has one of two kinds of name. The first wait for a single signal is named after that signal. A repeated wait, or
-one for several signals, has a numbered name, and its record lists the signals and the deadline.
+A task may wait for the same signal again after a timeout, so each wait needs a name of its own for its records.
+`next_name` chooses one of two kinds:
 
-A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
-a coroutine, and sends back each result. `journal.done` has the values of the task's records by name.
+- The first wait for a single signal is named after that signal. It records only its deadline, if it has one.
+- A repeated wait, or one for several signals, has a numbered name. Its record lists the signals and the deadline.
+
+`wait` is a `Work` generator, which yields whenever Orbit must store a record before the task goes on.
 """
 
 from collections import Counter
@@ -29,8 +32,9 @@ from orbit_sdk.worker.workflows.work import Work
 class SignalWaits:
     """The waits for signals of one attempt.
 
-    A `scope` identifies the call of the step that a wait is in, if any. Later attempts skip a recorded step, so the
-    waits inside it must not shift the numbers of those after it.
+    A wait can be inside a step's function. Its `scope` then identifies that call of the step, and is otherwise None.
+    Waits are numbered separately in each scope. Later attempts skip a recorded step and the waits inside it, so with
+    one series of numbers, the waits after the step would get other names in those attempts.
     """
 
     def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
@@ -60,23 +64,26 @@ class SignalWaits:
         """Return the name and the payload of the first of the signals, or None after the timeout."""
         done = self._journal.done
         timeout_name = step_codec.timeout_name(name)
-        if timeout_name not in done:
-            is_named_after_signal = name in signals  # Such a wait records only a deadline, and only if it has one.
-            if not is_named_after_signal and name not in done:
-                ends_at = None if seconds is None else self._now() + timedelta(seconds=seconds)
-                yield from self._journal.record(name, step_codec.encode_signal_wait(signals, ends_at))
-            received = self._first_received(signals)
-            if received is not None:
-                return received
-            until = yield from self._deadline(name, signals, seconds)
-            # An attempt gets the signals only at its start, so one that was woken before the deadline can lack a signal
-            # that arrived in time. The wait therefore times out only in an attempt that was woken after the deadline.
-            if until is None or self._waits.woken_at < until:
-                if len(signals) > 1:
-                    self._alternatives.update(signals)
-                raise self._waits.suspended(until=until, signals=signals)
-            # In later attempts, this wait must ignore a late signal.
-            yield from self._journal.record(timeout_name, step_codec.encode_timeout(scope))
+        if timeout_name in done:  # It timed out in an earlier attempt, so a signal that has arrived since is ignored.
+            self._has_timed_out[frozenset(signals)] = True
+            return None
+
+        has_numbered_name = name not in signals
+        if has_numbered_name and name not in done:
+            ends_at = None if seconds is None else self._now() + timedelta(seconds=seconds)
+            yield from self._journal.record(name, step_codec.encode_signal_wait(signals, ends_at))
+        received = self._first_received(signals)
+        if received is not None:
+            return received
+
+        until = yield from self._deadline(name, signals, seconds)
+        # An attempt gets the signals only at its start. If it was woken before the deadline, it can lack a signal that
+        # arrived in time. The wait therefore times out only in an attempt that was woken after the deadline.
+        if until is None or self._waits.woken_at < until:
+            if len(signals) > 1:
+                self._alternatives.update(signals)
+            raise self._waits.suspended(until=until, signals=signals)
+        yield from self._journal.record(timeout_name, step_codec.encode_timeout(scope))
         self._has_timed_out[frozenset(signals)] = True
         return None
 
@@ -94,7 +101,8 @@ class SignalWaits:
 
     def _deadline(self, name: str, signals: Sequence[str], seconds: float | None) -> Work:
         """Return the wait's recorded deadline, or None if it has no timeout."""
-        if name in signals:
+        is_named_after_signal = name in signals
+        if is_named_after_signal:
             if seconds is None:
                 return None
             return (yield from self._waits.deadline(name, seconds, WaitKind.SIGNAL))
@@ -105,8 +113,9 @@ class SignalWaits:
     def refusal(self) -> Fail | None:
         """The error that fails the task if Orbit cannot watch all the signals of its waits for any of several.
 
-        Orbit watches only WAIT_SIGNALS_MAX signals at a time. That merely delays a wait for one signal, but could make
-        a wait for any of several hang.
+        Concurrent branches of a task can together wait for more than the WAIT_SIGNALS_MAX signals that Orbit watches.
+        If a wait for one signal is left out, it is merely delayed until another wait has ended. But a wait for any of
+        several could hang, because the signal that is left out may be the only one that ever arrives.
         """
         # `pending` is the wait that the attempt reports to Orbit, so it lists the signals that will be watched.
         if self._alternatives.issubset(self._waits.pending.get("signals", ())):

@@ -1,13 +1,17 @@
 """Defines the names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
 
-Workers of different releases share tasks during a deploy, and those of release 1.0.0 (5c42f5a) reject a record with an
-additional member. So the kind of a wait is stored as the UTC offset of its deadline, and the fingerprint of a gather
-follows the id in `parent`. Records written by that release have the offset Z and no fingerprint.
+Orbit stores a task's progress as named JSON values, which it calls steps. The SDK uses them for its own records too.
+This module has the formats of those records, then tests that tell them from the results of real steps, and then the
+records' names. A name that contains a step's name uses a `digest` of it, so that its length is fixed.
+
+Two formats look odd. Workers of different releases share tasks during a deploy, and those of release 1.0.0 (5c42f5a)
+reject a record with an additional member. So newer information is put inside the existing members:
+
+- A deadline's UTC offset says what it belongs to: -00:00 for a sleep, and -00:01 for a wait for a signal. Release 1.0.0
+  wrote Z for both.
+- The record of a `ctx.gather` has the *fingerprint*, a digest of its children, after the task id in `parent`.
 
 The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
-
-A *gather* submits child tasks and waits for them. Its *fingerprint* is a digest of those children. `digest` shortens
-names to a fixed length, and `packed` joins task ids into one compact string.
 """
 
 import re

@@ -1,11 +1,8 @@
-"""Gives a step its own tries and backoff.
+"""Gives a step its own tries and backoff. A *try* is one call of the step's function.
 
-Each failed try is recorded. The attempt then ends in a wait with that error, which Orbit treats as a retry that uses
-none of the task's attempts. The next attempt tries the step whenever it starts, so "Run now" needs no special case.
-
-A *try* is one call of a step's function, and an *attempt* one run of the whole task. The exception `Suspended` ends an
-attempt with a wait. A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries
-them out, in a thread or a coroutine, and sends back each result.
+When a try fails, `Tries.failed` records that, and ends the attempt with `Suspended`: a wait until the backoff is over.
+Orbit shows the error as for a retry, but uses none of the task's attempts. The next attempt counts the recorded
+failures to know which try it makes. It tries the step whenever it starts, so "Run now" needs no special case.
 """
 
 import random
@@ -72,7 +69,8 @@ class Tries:
     """The failed tries of a task's steps, as one attempt knows them."""
 
     def __init__(self, journal: Journal, now: Callable[[], datetime]) -> None:
-        self.final_errors: list[Exception] = []  # of steps that are not tried again
+        # The errors of steps that get no further try. If the task fails with one, the task is not retried either.
+        self.final_errors: list[Exception] = []
         self._journal = journal
         self._now = now
         self._backoffs: list[tuple[datetime, Suspended]] = []
@@ -92,7 +90,10 @@ class Tries:
         return isinstance(error, BaseExceptionGroup) and any(map(self.is_final, error.exceptions))
 
     def failed(self, step: str, error: Exception, retry: StepRetry) -> Work:
-        """Count a failed try. Raises Suspended if another one follows."""
+        """Count a failed try. Raises Suspended if another one follows, and returns if the error is final.
+
+        This is a `Work` generator, which yields while Orbit stores the record.
+        """
         record_name, tries = self._current_try(step, retry.ctx.task.task_id)
         due_at = self._now() + retry.backoff(error, tries)
         # The error may come from a nested step that has used up its own tries. Retrying the outer step would repeat
@@ -114,8 +115,8 @@ class Tries:
     def _current_try(self, step: str, task_id: str) -> tuple[str, int]:
         """Return the name of this try's record, and the try's number.
 
-        A step that is called again after its last try starts over at try 1, while the numbers of its records keep
-        growing.
+        The two numbers can differ. Suppose that a step has used up its three tries, and the task catches the error and
+        calls the step again. That call is try 1 again, but its record is the fourth.
         """
         record_number = 1
         try_number = 1

@@ -1,18 +1,21 @@
 """Records the steps of a running task, so that no later attempt repeats them.
 
-`Context` calls `Steps` for `ctx.step`, `ctx.sleep`, `ctx.wait_for` and `ctx.gather`. Each operation is written once, as
-a generator that yields what it waits for: a report to Orbit (a future) or a function call. `perform` waits for either
-in a thread, `aperform` in a coroutine.
+Every attempt runs the task's code from its start. `Context` calls `Steps` for `ctx.step`, `ctx.sleep`, `ctx.wait_for`
+and `ctx.gather`. If an earlier attempt has recorded an operation's outcome, that outcome is returned at once. Otherwise
+the operation runs and is recorded. Start with `Steps.step`.
 
-- A *branch* is a thread or an asyncio task that the handler has started.
-- A *once step* has `once=True`. It is *open* from its report BEGUN until its report DONE or UNDONE. If the attempt ends
-  while it is open, the task becomes UNKNOWN.
-- To *hand back* a task is to end its attempt between two steps, so that another worker continues it.
-- `Suspended` ends an attempt so that the task can wait. A *snooze* is such a wait that the task's code raises
-  itself, and a *backoff* is the wait before a failed step's next try.
-- A step's exception is recorded if the task catches it and continues, so that later attempts take the same path. To
-  *release* it is to cancel that record, so that the step runs again. A task has *diverged* if it fails on a recorded
-  exception that was rebuilt only in part.
+An operation that must wait ends the attempt with the exception `Suspended`, so that the task occupies no worker
+meanwhile. Three other things end an attempt in the same way:
+
+- a *backoff*, the wait before the next try of a failed step;
+- a *snooze*, a wait that the task's code raises itself;
+- a *hand-back*, with which a draining worker stops between two steps, so that another worker continues the task.
+
+A handler can run steps concurrently, in threads or asyncio tasks that it starts. These are its *branches*. When one
+branch ends the attempt, the other branches must not begin anything new (see `raise_if_handed_back`).
+
+Each operation is written once, as a `Work` generator that yields what it waits for: a report to Orbit (a future) or a
+function call. `perform` waits for either in a thread, and `aperform` in a coroutine.
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ def _exception_changed(name: str, error: Exception) -> Fail:
 
 
 _inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)  # set during a once step
+# The step whose function is running in this context, and the `Steps` that it belongs to.
 _current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_step", default=None)
 
 
@@ -75,6 +79,9 @@ class Steps:
     """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them.
 
     Once `should_hand_back` returns true, the attempt ends before its next step, and another worker continues the task.
+
+    A *once step* has `once=True`, and must not run twice. It is *open* from its report BEGUN until its report DONE or
+    UNDONE. If the attempt ends while it is open, nobody knows whether it took effect, so the task becomes UNKNOWN.
     """
 
     def __init__(
@@ -97,11 +104,12 @@ class Steps:
         self._report = report
         self.in_coroutine = in_coroutine
         self._numbers = numbers
-        self.wait = self._waits.pending  # what the task waits for, once the attempt is suspended
+        # What the task waits for, once it is suspended. `Context` reads it to notice a task that caught `Suspended`.
+        self.wait = self._waits.pending
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._used_names: set[str] = set()
         self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
-        self.atomic_names: set[str] = set()  # the steps that run in a transaction
+        self.atomic_names: set[str] = set()  # the steps that run in a transaction; `handling/atomic.py` adds them
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._caught = CaughtExceptions(self.done, self._journal.send)
         self._should_hand_back = should_hand_back
@@ -117,7 +125,10 @@ class Steps:
         self._handler_thread = threading.get_ident()
 
     async def await_handler(self, handler: Awaitable[T]) -> T:
-        """Await a coroutine handler, which is canceled if one of its branches hands the task back."""
+        """Await a coroutine handler, and return its result.
+
+        A branch that hands the task back cancels the handler. This turns that cancellation into the hand-back.
+        """
         self._handler_task = current_task()
         try:
             return await handler
@@ -171,7 +182,12 @@ class Steps:
         yield from self._caught.task_continues(step, is_sleep=is_sleep)
 
     def fail(self, error: BaseException) -> Work:
-        """Prepare the retry of an attempt that `error` ends, and return the exception to report."""
+        """Return the exception to report for an attempt that `error` ends. `Context` calls this after the handler.
+
+        If a step's recorded exception has led to the error, that record is *released*: it is canceled, so that a retry
+        runs the step again. But if the exception was rebuilt with data missing, the task may have failed only for that
+        reason. It has then *diverged* from the earlier attempt, and fails with STEP_CHANGED.
+        """
         if isinstance(error, Suspended):
             return (yield from self._suspend(error))
         if not isinstance(error, Exception) or isinstance(error, Cancelled):
@@ -198,7 +214,7 @@ class Steps:
             return refusal
         # A snooze comes first: the wait of another branch might wake its step too early, or never.
         snooze = prevailing_snooze([*self._snoozes, suspended])
-        # `refusal` is an error if the branches together wait for more signals than Orbit can watch.
+        # Next is a step's backoff, and then the error for branches that wait for more signals than Orbit can watch.
         return snooze or self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
@@ -225,7 +241,10 @@ class Steps:
         """Return the step's result: the recorded one, or else that of running its function. See `Context.step`.
 
         If an earlier attempt caught an exception of this call, that is raised again and the function does not run.
-        `refused` lists the exceptions by which the function of a once step says that it has had no effect.
+
+        `store` converts the function's return value for the record. Two options are only for a once step: `refused`
+        lists the exceptions by which its function says that it has had no effect, and `reconcile` is the JSON that
+        declares its reconcile function.
         """
         call = Call(function, args, kwargs)
         if retry is not None and retry.is_default and self._is_inside_once_step():
@@ -259,18 +278,26 @@ class Steps:
                 # Neither is recorded: Cancelled is about this attempt only, and ChildFailed has a record of its own.
                 raise
             except Exception as error:
-                inner_step = self._caught.diverged_step
-                if inner_step is not None:
-                    raise _exception_changed(inner_step, error) from error
-                yield from self._caught.release(error, outer_step=name)
-                if retry is not None and self.open_step_error is None:
-                    # This raises Suspended if the step gets another try.
-                    yield from self.tries.failed(name, error, retry)
-                self._caught.step_ended(name, error, outer_step=outer_step)
-                self._used_names.remove(name)  # A loop may try it again.
+                yield from self._note_failure(name, error, retry, outer_step)
                 raise
         self._caught.step_ended(name, None, outer_step=outer_step)
         return result
+
+    def _note_failure(self, name: str, error: Exception, retry: StepRetry | None, outer_step: str | None) -> Work:
+        """Note that a step has raised `error`, before the task's code gets it.
+
+        Raises Suspended instead if the step gets another try, and Fail if the step's function has diverged.
+        """
+        # The step's function may itself have called steps. Their exceptions are treated as in `fail`.
+        inner_step = self._caught.diverged_step
+        if inner_step is not None:
+            raise _exception_changed(inner_step, error) from error
+        yield from self._caught.release(error, outer_step=name)
+
+        if retry is not None and self.open_step_error is None:  # While a once step is open, nothing is retried.
+            yield from self.tries.failed(name, error, retry)
+        self._caught.step_ended(name, error, outer_step=outer_step)
+        self._used_names.remove(name)  # A loop may try it again.
 
     def _run_repeatable_step(self, name: str, call: Call, store: Store) -> Work:
         """Call the function and record its result. If the attempt is lost in between, the next one calls it again."""
@@ -286,9 +313,11 @@ class Steps:
         """Count a step as running during the block. If the task is handed back, raise Suspended instead."""
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
-                self._hand_back = self._waits.suspended(until=self._waits.woken_at)  # a wait that is already over
+                # This wait is already over, so Orbit queues the task again at once.
+                self._hand_back = self._waits.suspended(until=self._waits.woken_at)
                 if self._handler_task is not None and self._is_in_branch():
-                    # With `return_exceptions`, the handler would take the branch's exception for the step's outcome.
+                    # Raising in this branch is not enough. With `asyncio.gather(…, return_exceptions=True)`, the
+                    # handler would take the exception for the step's outcome, and go on.
                     self._handler_task.cancel()
             self.raise_if_handed_back()
             self._running[name] = self.current
@@ -321,10 +350,14 @@ class Steps:
         return threading.get_ident() != self._handler_thread
 
     def raise_if_handed_back(self) -> None:
-        """Raise the exception that ends the attempt again, if the task is being handed back.
+        """Raise the exception that ends the attempt again, if a hand-back, a backoff or a step's snooze has begun.
 
-        This keeps `finally` blocks, and code that has caught the exception, from doing anything that Orbit records. The
-        backoff or snooze of a step is a hand-back too, but it lets the open step of another branch finish.
+        Each operation calls this first. Otherwise a `finally` block, another branch, or code that has caught the
+        exception could still run steps. For example, a cleanup step would be recorded although the task has only
+        paused.
+
+        A backoff or a snooze is not raised inside a once step. That step may be in another branch, and interrupting it
+        would make the task UNKNOWN.
         """
         backoff = self.tries.backoff
         if backoff is not None and not self._is_inside_once_step():

@@ -3,8 +3,8 @@
 A waiting task occupies no worker. Its attempt ends with the exception `Suspended`, which tells Orbit what to wait for,
 and a later attempt runs the task from its start. Deadlines are recorded, so that every attempt sees the same ones.
 
-A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
-a coroutine, and sends back each result. `journal.done` has the values of the task's records by name.
+`journal.done` has the task's records by name. `sleep` and `deadline` are `Work` generators, so that they serve both
+threads and coroutines: they yield to have a record stored or a function called.
 """
 
 from __future__ import annotations

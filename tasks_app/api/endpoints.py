@@ -84,28 +84,29 @@ class Endpoint(APIView):
             detail: dict[str, Any] = {"field": "", "reason": "unknown method", "allowed": self.allowed_methods}
             raise errors.MethodNotAllowed(details=[detail])
         self.operation = declared
-        length, bytes_max = int(http.META.get("CONTENT_LENGTH") or 0), declared.body_bytes_max
-        if length > bytes_max:  # the body has not been read; a node also enforces this limit on the connection
-            detail = {"field": "", "reason": "the body exceeds the size limit", "bytes_max": bytes_max}
-            raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
-        # A method that reads the credential again in its own transaction can start with a cached one.
-        cached = cached_principal(http) if declared.reads_credential else None
-        # A cached principal that lacks an action is read again, because the action may have been granted since.
-        if cached is not None and all(map(cached.may, declared.actions)):
-            self.principal, self._principal_is_cached = cached, True
-        else:
-            self.authorize()
+        length = int(http.META.get("CONTENT_LENGTH") or 0)
+        _check_size(length, declared.body_bytes_max)
+        self._set_principal()
         if length > 0:
             _check_media_type(http)
-        for name, value in kwargs.items():
+        for name, value in kwargs.items():  # the parameters in the path
             if name.endswith("_id"):
                 require_id(name, value)
         self.query = parse_query(http.META.get("QUERY_STRING", ""), declared.query_parameters)
-        if length <= 0 and declared.body:
-            raise errors.InvalidArgument.field("", "the body is required and must not be empty")
-        if length > 0 and not declared.body_schema:
-            raise errors.InvalidArgument.field("", "this method does not accept a body")
-        self.document = parse_document(http.body, depth_max=declared.body_depth_max) if length > 0 else _NO_BODY
+        self.document = _parse_body(http, declared, has_body=length > 0)
+
+    def _set_principal(self) -> None:
+        """Authenticates the request, and checks that its credential has the operation's actions.
+
+        Some methods read the credential again in their own transaction (`reads_credential`), and so notice if it has
+        been revoked. They can start with a cached copy, which saves a query.
+        """
+        cached = cached_principal(self.http) if self.operation.reads_credential else None
+        # A cached principal that lacks an action is read again, because the action may have been granted since.
+        if cached is not None and all(map(cached.may, self.operation.actions)):
+            self.principal, self._principal_is_cached = cached, True
+        else:
+            self.authorize()
 
     def authorize(self) -> None:
         """Reads the credential from the database. Raises Unauthenticated, RateLimited or PermissionDenied."""
@@ -145,8 +146,9 @@ class Endpoint(APIView):
         the items and the next position, which is None on the last page. `document` serializes one item.
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")
-        found, last = read(limit, None if cursor is None else unsign_cursor(cursor, binding))
-        next_cursor = None if last is None else sign_cursor(binding, last)
+        position = None if cursor is None else unsign_cursor(cursor, binding)
+        found, next_position = read(limit, position)
+        next_cursor = None if next_position is None else sign_cursor(binding, next_position)
         return self.respond({"items": [document(item) for item in found], "next_cursor": next_cursor})
 
     def respond_with_etag(self, data: Mapping[str, Any]) -> HttpResponse:
@@ -154,7 +156,8 @@ class Endpoint(APIView):
         body = self._dump(data)
         etag = f'W/"{hashlib.sha256(body).hexdigest()[:32]}"'
         headers = {"ETag": etag, "Cache-Control": "private, no-cache"}
-        if {"*", etag, etag.removeprefix("W/")} & set(parse_etags(self.http.headers.get("If-None-Match", ""))):
+        matching_etags = {"*", etag, etag.removeprefix("W/")}
+        if not matching_etags.isdisjoint(parse_etags(self.http.headers.get("If-None-Match", ""))):
             response = HttpResponse(status=304, headers=headers)
             del response["Content-Type"]
             return response
@@ -168,7 +171,7 @@ class Endpoint(APIView):
         return HttpResponse(body, status=status, content_type=JSON, headers=headers)
 
     def handle_exception(self, exc: Exception) -> Any:
-        """Turns an exception into the API's error response."""
+        """Turns an exception from `initial()` or the method into the API's error response. REST framework calls it."""
         is_refusal = isinstance(exc, errors.OrbitError) and not isinstance(exc, errors.Unavailable)
         if self._principal_is_cached and is_refusal:
             try:
@@ -202,6 +205,24 @@ def reason_of(fields: Fields) -> str | None:
     reason = fields.string("reason")
     errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason
+
+
+def _check_size(length: int, bytes_max: int) -> None:
+    """Refuses a body by its declared length, before it is read. A node also enforces this limit on the connection."""
+    if length > bytes_max:
+        detail: dict[str, Any] = {"field": "", "reason": "the body exceeds the size limit", "bytes_max": bytes_max}
+        raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
+
+
+def _parse_body(request: HttpRequest, declared: operation, *, has_body: bool) -> JsonNode:
+    """Returns the parsed body, or an empty object if the request has none and the operation needs none."""
+    if not has_body:
+        if declared.body:  # This names the schema of a required body.
+            raise errors.InvalidArgument.field("", "the body is required and must not be empty")
+        return _NO_BODY
+    if not declared.body_schema:
+        raise errors.InvalidArgument.field("", "this method does not accept a body")
+    return parse_document(request.body, depth_max=declared.body_depth_max)
 
 
 def _check_media_type(request: HttpRequest) -> None:

@@ -59,6 +59,16 @@ class ObservationCollector(Collector):
 
 
 def _gauges(found: Observation) -> Iterable[Metric]:
+    yield from _observation_gauges(found)
+    yield from _backlog_gauges(found)
+    yield from _queue_gauges(found)
+    yield from _application_gauges(found)
+    yield from _attention_gauges(found)
+    yield from _consistency_gauges(found)
+
+
+def _observation_gauges(found: Observation) -> Iterable[Metric]:
+    """Yields when the observation was taken, how long that took, and what it left out."""
     yield _unlabeled_gauge(
         "orbit_observation_timestamp_seconds", "Time of the latest observation", found.taken_at / US_PER_SECOND
     )
@@ -69,6 +79,10 @@ def _gauges(found: Observation) -> Iterable[Metric]:
     yield _unlabeled_gauge(
         "orbit_observation_tasks_left_out", "Queued tasks in long queues that the observation did not count", found.cut
     )
+
+
+def _backlog_gauges(found: Observation) -> Iterable[Metric]:
+    """Yields the due tasks of each *tier*, which here is one priority in one queue."""
     backlog = _gauge(
         "orbit_backlog_tasks", "Due tasks that have not been claimed, by queue and priority", (*_QUEUE, "priority")
     )
@@ -76,7 +90,6 @@ def _gauges(found: Observation) -> Iterable[Metric]:
     starving = _gauge(
         "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*_QUEUE, "priority")
     )
-    # Here a tier is the backlog of one priority in one queue.
     for tier in found.tiers:
         labels = [tier.application, tier.namespace, tier.queue, str(tier.priority)]
         backlog.add_metric(labels, tier.waiting)
@@ -86,6 +99,9 @@ def _gauges(found: Observation) -> Iterable[Metric]:
     yield _unlabeled_gauge(
         "orbit_starving_tiers", "Number of starving priorities across all queues", len(found.starving)
     )
+
+
+def _queue_gauges(found: Observation) -> Iterable[Metric]:
     unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", _QUEUE)
     running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", _QUEUE)
     paused = _gauge("orbit_queue_paused", "1 if the queue is paused", _QUEUE)
@@ -100,12 +116,19 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         scheduled.add_metric([*labels, "delayed"], queue.delayed)
         scheduled.add_metric([*labels, "back_off"], queue.backing_off)
     yield from (unfinished, running, paused, scheduled)
+
+
+def _application_gauges(found: Observation) -> Iterable[Metric]:
     app_unfinished = _gauge("orbit_application_unfinished", "Unfinished tasks of an application", ("application",))
     app_running = _gauge("orbit_application_running", "Reserved or running tasks of an application", ("application",))
     for application in found.applications:
         app_unfinished.add_metric([application.name], application.unfinished)
         app_running.add_metric([application.name], application.running)
     yield from (app_unfinished, app_running)
+
+
+def _attention_gauges(found: Observation) -> Iterable[Metric]:
+    """Yields the number and the age of the items that an operator must deal with."""
     attention = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
     attention_age = _gauge(
         "orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",)
@@ -114,12 +137,15 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         attention.add_metric([need.kind], need.count)
         attention_age.add_metric([need.kind], need.oldest_seconds)
     yield from (attention, attention_age)
+
+
+def _consistency_gauges(found: Observation) -> Iterable[Metric]:
+    """Yields the *drift*, by which stored counters differ from fresh counts, and the result of `orbit_check`."""
     drift = _gauge(
         "orbit_counter_drift",
         "Counter drift: queues compared with their tasks, applications with their queues",
         ("counter",),
     )
-    # A drift is the difference between a stored counter and a fresh count.
     for prefix, drifts in (("", found.drifts), ("application_", found.application_drifts)):
         drift.add_metric([f"{prefix}unfinished"], sum(off_by.unfinished for off_by in drifts))
         drift.add_metric([f"{prefix}running"], sum(off_by.running for off_by in drifts))

@@ -153,14 +153,17 @@ class operation:
 
     def __call__(self, handler: Handler) -> Handler:
         """Attaches this declaration to the method, for `operation_of`, and gives drf-spectacular its description."""
-        ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
-        in_path = [Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, location="path") for name in ids]
-        optional_members = {"resolved": _RESOLVED} if "task_id" in ids else {}
-        responses = {status: returns.document(optional_members) for status, returns in self.responses.items()}
-        responses |= {
-            status: _error_response(status)
-            for status in (*_COMMON_ERROR_STATUSES, *self.error_statuses, *([404] if ids else []))
-        }
+        path_ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
+        document = self._document(path_ids)
+        handler.orbit_operation = self  # type: ignore[attr-defined]
+        return extend_schema(operation=document)(handler)
+
+    def _document(self, path_ids: Sequence[str]) -> Schema:
+        """Returns the OpenAPI operation. `path_ids` are the names of the IDs in its path."""
+        in_path = [
+            Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, location="path") for name in path_ids
+        ]
+        responses = self._responses_by_status(path_ids)
         required = " and ".join(f"`{action.value}`" for action in self.actions)
         noun = "actions" if self.further_actions else "action"
         document: Schema = {
@@ -174,8 +177,19 @@ class operation:
         }
         if self.body_schema:
             document["requestBody"] = _request_body(self.body_schema, is_required=bool(self.body))
-        handler.orbit_operation = self  # type: ignore[attr-defined]
-        return extend_schema(operation=document)(handler)
+        return document
+
+    def _responses_by_status(self, path_ids: Sequence[str]) -> dict[int, Schema]:
+        """Returns the OpenAPI responses: the declared successes, and every error that the operation can return."""
+        # A path can name a task by its reference. The response then has the member `resolved`, with the task's ID.
+        optional_members = {"resolved": _RESOLVED} if "task_id" in path_ids else {}
+        responses = {status: returns.document(optional_members) for status, returns in self.responses.items()}
+        error_statuses = [*_COMMON_ERROR_STATUSES, *self.error_statuses]
+        if path_ids:
+            error_statuses.append(404)  # The object in the path may not exist.
+        for status in error_statuses:
+            responses[status] = _error_response(status)
+        return responses
 
 
 def operation_of(view: type, method: str) -> operation | None:

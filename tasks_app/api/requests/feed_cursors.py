@@ -1,8 +1,13 @@
 """Converts between places in a namespace's event feed and their cursors.
 
-A cursor stores one of three things: a position, the text `position:since` (the two fields of a `Place`), or the id of
-an event that had no position yet. A position is the number that an event gets in the feed some time after its commit.
-With `since`, the reader also skips the events from before that time.
+The feed is ordered by *position*, a number that each event gets some time after its commit. A reader's `Place` is the
+position after which it continues. A place can also have a time `since`, and the reader then skips older events.
+
+A cursor stores one of three values:
+
+- a position, such as 42;
+- the text `position:since`, for a place that has a `since`;
+- an event's id, if the event had no position yet when a client saw it among its task's events.
 """
 
 import re

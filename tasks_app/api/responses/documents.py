@@ -1,9 +1,9 @@
-"""Turns domain objects into the JSON documents of the API.
+"""Turns domain objects into the JSON documents of the API, with one function for each kind of object.
 
-Users' JSON is stored as text, and `RawJson` embeds such text in a response unchanged. `_without_none` omits the members
-that are None, which is why some values end in `or None`. A namespace's `policy` says how priorities apply: under STRICT
-the highest always runs first, and under AGED a higher priority only gives a task a head start over others. A *plan* is
-a schedule, and a *firing* is one of its runs.
+Payloads, results and errors are stored as JSON text, and `RawJson` embeds such text in a response unchanged.
+
+Many members are omitted unless they have a value. `_without_none` drops the members that are None, so `or None` after a
+value omits a zero, a False or an empty list.
 """
 
 import json
@@ -33,13 +33,17 @@ Document = dict[str, Any]
 
 
 def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = None) -> Document:
-    """Serializes a full task. Priority 0 is omitted in an AGED namespace; a STRICT one always shows the priority."""
+    """Serializes a full task. `waiting` explains why it has not started.
+
+    `policy` says how the namespace applies priorities. Under STRICT, the priority is always shown. Under AGED, the
+    priority 0 is omitted.
+    """
     wait_reason = None if waiting is None else waiting_document(waiting)
     return _task(task, policy, payload=RawJson(task.payload or "null"), error=_raw(task.error), waiting=wait_reason)
 
 
 def task_summary(task: TaskView, policy: Policy) -> Document:
-    """A task in a list: without `payload`, `error.details` and, unless it was asked for, `result`."""
+    """Serializes a task for a list: without `payload`, `error.details` and, unless it was asked for, `result`."""
     error = None if task.error is None else _error_summary(parse_document(task.error))
     return _task(task, policy, payload=None, error=error, waiting=None)
 
@@ -65,7 +69,8 @@ def receipt_document(receipt: Receipt) -> Document:
 def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
     """Serializes the results of a batch, with a count per status, because a 200 does not mean that all succeeded.
 
-    Each item has its entry of `names`, such as its idempotency key, under the JSON member `member`.
+    `names` tell the client which result belongs to which item, and `member` is the JSON member that has the name. For a
+    batch of submissions, they are the idempotency keys and "idempotency_key".
     """
     items: list[Document] = []
     for index, (name, result) in enumerate(zip(names, results, strict=True)):
@@ -175,6 +180,7 @@ def queue_document(queue: Queue) -> Document:
 
 
 def key_document(report: KeyReport) -> Document:
+    """Serializes the settings and the counts of one fairness key."""
     return {
         "key": report.key,
         "weight": report.weight,
@@ -189,7 +195,7 @@ def key_document(report: KeyReport) -> Document:
 
 
 def plan_document(view: PlanView) -> Document:
-    """The definition is that of the active version, as it was sent; `blocked` is present only for a blocked plan."""
+    """Serializes a plan, which is a recurring schedule, with its active version's definition as it was sent."""
     plan = view.plan
     document = {
         "plan_id": plan.plan_id,
@@ -223,6 +229,7 @@ def plan_version_document(version: PlanVersion) -> Document:
 
 
 def firing_document(firing: PlanFiring) -> Document:
+    """Serializes what happened at one of a plan's fire times."""
     members = {
         "fire_time": format_rfc3339(firing.fire_time),
         "version": firing.version,

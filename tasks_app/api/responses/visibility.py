@@ -1,9 +1,11 @@
 """Builds the documents of tasks and plans with only what the calling credential may see.
 
-Contents (payload, result, error) need the read action, also in the response to a change. A reference to another task or
-plan is left out if that one is outside the credential's queue scope.
+Two rules apply:
 
-The *queue scope* is the set of queues that a credential may use. `principal.queue_scope` is None if it may use all.
+- Payloads, results and errors need the permission to read. For example, a credential that may only cancel tasks gets
+  the canceled task in the response, but without its contents.
+- A credential can be limited to some queues, its *queue scope*. A task in those queues may have a parent or a plan in
+  another queue, and the IDs of such objects are left out. `principal.queue_scope` is None if there is no limit.
 """
 
 import os.path
@@ -45,9 +47,9 @@ def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = 
 
 
 def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]:
-    """Removes references to parents and plans outside the scope.
+    """Returns the tasks without the IDs of parents and plans that are outside the scope.
 
-    References between a replay and its source need no check, because both tasks are always in the same queue.
+    The links between a replay and its source need no check, because both tasks are always in the same queue.
     """
     if principal.queue_scope is None:
         return views
@@ -66,7 +68,10 @@ def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]
 
 
 def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None:
-    """Removes tasks outside the scope from a wait reason. `NAME_hidden` counts those omitted from the list NAME."""
+    """Returns the reason why a task waits, without the IDs of tasks that are outside the scope.
+
+    If IDs are removed from a list such as `holders`, the new member `holders_hidden` says how many.
+    """
     if wait_reason is None or principal.queue_scope is None:
         return wait_reason
     detail = dict(wait_reason.detail)
@@ -97,7 +102,10 @@ def plan_version(principal: Principal, version: PlanVersion) -> Document:
 
 
 def firings(principal: Principal, page: tuple[list[PlanFiring], int | None]) -> tuple[Sequence[PlanFiring], int | None]:
-    """A page of one plan's firings, without those of versions for queues outside the scope."""
+    """Filters a page of one plan's firings by scope. `page` has the firings and the position of the next page.
+
+    Each version of a plan names its own queue, so an earlier version may have fired into a queue outside the scope.
+    """
     found, before = page
     if principal.queue_scope is None or not found:
         return page
@@ -109,18 +117,21 @@ def firings(principal: Principal, page: tuple[list[PlanFiring], int | None]) -> 
 def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tuple[Sequence[PlanView], str | None]:
     """Returns a page of plans with a position that does not reveal the ID of a plan outside the scope.
 
-    `page` has the visible plans and the ID of the last plan that was read, which may be a hidden one. A client can
-    decode its cursor, so that ID is replaced by a made-up one between it and the next plan's.
+    `page` has the visible plans, and the ID of the last plan that was read. That ID becomes the cursor, which a client
+    can decode. If the last plan is a hidden one, its ID is therefore replaced with a made-up one, from which the list
+    continues in the same way.
     """
     found, last = page
-    if last is None or principal.queue_scope is None or (found and found[-1].plan.plan_id == last):
+    if last is None or principal.queue_scope is None:
+        return page
+    if found and found[-1].plan.plan_id == last:  # The last plan is a visible one.
         return page
     later = Plan.objects.filter(namespace_id=principal.namespace_id, plan_id__gt=last).order_by("plan_id")
     following = later.values_list("plan_id", flat=True).first()
     if following is None:
         return found, None
-    # Keep the hidden ID up to the first digit in which it differs from the next plan's, so that it sorts before that
-    # one. Fill up with the highest hex digit, so that it does not sort before the hidden ID.
+    # Keep the hidden ID up to the first digit in which it differs from the next plan's, and fill up with "f". For
+    # example, between a137 and a582 the result is a1ff. It sorts before the next plan, and not before the hidden one.
     shared = len(os.path.commonprefix([last, following]))
     return found, last[: shared + 1].ljust(len(last), "f")
 
@@ -137,7 +148,7 @@ def _with_readable_definition(principal: Principal, document: Document, raw: str
 
 
 def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]:
-    """Filters tasks by scope. A pruned task has no queue, so only an unrestricted credential sees its id."""
+    """Returns the IDs of the tasks in the scope. A pruned task has no queue, so it is outside any limited scope."""
     if principal.queue_scope is None:
         return set(task_ids)
     queues = with_ids(Task, task_ids).values_list("task_id", "queue_id")
@@ -145,7 +156,7 @@ def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]
 
 
 def _versions_in_scope(principal: Principal, versions: QuerySet[PlanVersion]) -> set[tuple[str, int]]:
-    """(plan_id, version) of those whose task is for a queue in the scope."""
+    """Returns the plan ID and the number of each version that submits its task to a queue in the scope."""
     return {
         (version.plan_id, version.version)
         for version in versions.iterator()

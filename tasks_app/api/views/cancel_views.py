@@ -1,7 +1,8 @@
 """The view of `/v1/tasks:cancel`, which cancels the tasks that match a filter.
 
-A *run* is a series of requests with one filter. The first fixes `created_to`, the time after which new tasks are left
-out. Each response has a cursor with that time and the position at which the next request continues.
+One request handles only a page of tasks, so a client repeats it with the cursor from each response. Such a series of
+requests is a *run*. New tasks could keep a run going forever, so the first request fixes `created_to`, the time after
+which tasks are left out. The cursor has that time, and the position at which the next request continues.
 """
 
 import time
@@ -56,13 +57,8 @@ class TasksCancel(Endpoint):
         cancel = Cancel(self.actor, reason_of(fields), _scope(fields))
         binding = self._binding(task_filter, cancel.scope, is_dry_run=is_dry_run)
         cursor = fields.string("cursor")
-        if cursor is None and not is_dry_run:
-            # Store the filter, to cancel matching tasks that are still in an outbox. The end of the selection is read
-            # again afterwards, so that it includes the tasks that arrived before the filter was stored.
-            before = _end_of_selection(task_filter)
-            bulk_cancellation.cancel_on_arrival(self.principal, task_filter, cancel, before=before)
         if cursor is None:
-            created_to, after = _end_of_selection(task_filter), None
+            created_to, after = self._begin_run(task_filter, cancel, is_dry_run=is_dry_run), None
         else:
             created_to, after = unsign_cursor(cursor, binding)
         start = Position.decode(after)  # None decodes to the start of the run.
@@ -90,12 +86,24 @@ class TasksCancel(Endpoint):
             }
         )
 
+    def _begin_run(self, task_filter: TaskFilter, cancel: Cancel, *, is_dry_run: bool) -> int:
+        """Stores a standing cancel for the matching tasks that are still in an outbox. Returns the run's `created_to`.
+
+        The time is read again after the standing cancel is stored. Otherwise, a task that arrived between the first
+        read and the storing would be too early for the standing cancel, and too late for the run.
+        """
+        if not is_dry_run:
+            before = _end_of_selection(task_filter)
+            bulk_cancellation.cancel_on_arrival(self.principal, task_filter, cancel, before=before)
+        return _end_of_selection(task_filter)
+
     def _binding(self, task_filter: TaskFilter, scope: Scope, *, is_dry_run: bool) -> list[object]:
         """Returns the values that a cursor is signed for. A request with other values cannot use the cursor.
 
-        They include `is_dry_run`, because a real run that continued from a dry run's cursor would skip tasks. Servers
-        of earlier releases must build the same list for the requests that they understand, so newer filters appear only
-        if they are set.
+        They include `is_dry_run`, because a real run that continued from a dry run's cursor would skip tasks.
+
+        During an upgrade, a server of an earlier release may get the next request. It accepts the cursor only if it
+        builds the same list, so filters that it does not know must appear only if they are set.
         """
         *filters, fairness_key, tag = astuple(task_filter)
         if fairness_key is not None:

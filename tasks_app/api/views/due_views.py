@@ -1,7 +1,10 @@
-"""The views through which a worker learns what work is waiting, and advances tasks that were postponed.
+"""The views through which a worker learns what work is waiting, and shortens the waits of postponed tasks.
 
-A worker *postpones* a task that it cannot start yet, and later *advances* it to shorten that wait. The `HELLO_…` limits
-are those of the message with which a worker connects, which lists the same queues and handlers.
+A worker *postpones* a task that it cannot start yet, for example to keep a rate limit. If it can run such tasks sooner
+than it expected, it asks Orbit to *advance* them.
+
+These requests list a worker's queues and handlers, as does `hello`, the message with which a worker connects. So they
+have the same `HELLO_…` limits.
 """
 
 from typing import Final
@@ -38,13 +41,12 @@ class TasksDue(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
-        # A node here is one unparsed JSON value.
-        nodes = fields.required_elements("handlers", at_most=limits.HELLO_HANDLERS_MAX)
-        handlers = [read_object(node, required=("handler", "handler_version")) for node in nodes]
+        elements = fields.required_elements("handlers", at_most=limits.HELLO_HANDLERS_MAX)
+        handlers = [read_object(element, required=("handler", "handler_version")) for element in elements]
         due = due_work.find(
             self.principal,
             _name(fields, "worker_name"),
-            [read_identity(node) for node in queues],
+            [read_identity(element) for element in queues],
             [(_name(handler, "handler"), _name(handler, "handler_version")) for handler in handlers],
             resource_keys=fields.boolean("resource_keys") is not False,  # True if omitted
         )
@@ -66,7 +68,7 @@ class TasksAdvance(Endpoint):
         times = {name: fields.integer(name) or 0 for name in ("delay_ms", "interval_ms")}
         for name, value in times.items():
             require_range(name, value, 0, limits.HORIZON_MS_MAX)
-        queue_ids = [read_identity(node) for node in queues]
+        queue_ids = [read_identity(element) for element in queues]
         advanced = postponed.advance(self.principal, queue_ids, _name(fields, "handler"), **times)
         return self.respond({"advanced": advanced})
 

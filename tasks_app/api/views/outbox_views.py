@@ -1,9 +1,11 @@
 """The views through which a relay delivers cancels, and learns which sent outbox entries it can delete.
 
-A cancel's `scope` says whether it covers only the task or also its descendants. A *flow* is a task that only
-coordinates its children, and canceling it always cancels them too. The relay must send a `pending` cancel again. Such
-a cancel is DEFERRED until the other cancels from the same transaction of the project have arrived, or UNFINISHED
-because its descendants take several requests.
+A project can cancel tasks inside its own transaction. The cancels wait in its outbox, and the relay delivers them in
+batches. The response marks a cancel as `pending` if the relay must send it again, for one of two reasons:
+
+- DEFERRED: the relay has said (`defer`) that more cancels will follow, and this task's end would let other tasks start.
+  Those might be tasks that are about to be canceled.
+- UNFINISHED: the time ran out, as it can for a task with many descendants.
 """
 
 from typing import Final
@@ -54,8 +56,9 @@ class OutboxCancel(Endpoint):
         tasks = [read_object(node, required=["task_id"], optional=["reason", "scope", "defer"]) for node in nodes]
         requests = {task.required_identity("task_id"): _request(task) for task in tasks}
         without_scope = [task.required_identity("task_id") for task in tasks if task.string("scope") is None]
-        # Without a scope, a flow is not canceled here, and gets no item in the response. A relay delivers each cancel
-        # that has no item in a request of its own.
+        # `scope` says whether a cancel covers the task's descendants. A *flow* is a task that only coordinates its
+        # children, and canceling it always cancels them too. Without a scope, a flow is skipped here, and gets no item
+        # in the response. The relay then sends that cancel in a request of its own.
         for task_id in flows_among(without_scope):
             del requests[task_id]
         answers = cancel_for_relay(self.principal, requests, self.actor)

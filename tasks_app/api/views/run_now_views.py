@@ -58,26 +58,33 @@ class TasksRunNow(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         criteria, reason, is_dry_run = _criteria(fields), reason_of(fields), bool(fields.boolean("dry_run"))
-        # A cursor is signed together with `binding`, so it is valid only for a request with the same filters. `tag` is
-        # added only if it is set, so that servers of releases without tags build the same binding.
-        *filters, tag = astuple(criteria)
-        binding = ["run-now", self.principal.namespace_id, *filters, is_dry_run, *tag_binding(tag)]
+        binding = self._binding(criteria, is_dry_run=is_dry_run)
         as_of, after = _as_of(fields), None
-        # A later request continues with the `as_of` of the first one.
-        if (cursor := fields.string("cursor")) is not None:
+        cursor = fields.string("cursor")
+        if cursor is not None:
+            # Use the first request's `as_of`, so that tasks which have failed since then keep their backoff.
             as_of, after = unsign_cursor(cursor, binding)
-        # `selected` maps task IDs to revisions. `refusals` maps each ID to the reason for skipping the task, or to None
-        # if the task is now due.
-        selected, position = run_now.select_page(self.principal, criteria, as_of=as_of, after=after)
-        refusals = {} if is_dry_run else run_now.run_many_now(self.principal, selected, reason=reason, actor=self.actor)
+        revisions_by_id, position = run_now.select_page(self.principal, criteria, as_of=as_of, after=after)
+        made_due = 0
+        if not is_dry_run:
+            refusals_by_id = run_now.run_many_now(self.principal, revisions_by_id, reason=reason, actor=self.actor)
+            made_due = sum(refusal is None for refusal in refusals_by_id.values())
         return self.respond(
             {
-                "matched": len(selected),
-                "made_due": sum(refusal is None for refusal in refusals.values()),
+                "matched": len(revisions_by_id),
+                "made_due": made_due,
                 "as_of": format_rfc3339(as_of),
                 "next_cursor": None if position is None else sign_cursor(binding, [as_of, position]),
             }
         )
+
+    def _binding(self, criteria: run_now.Criteria, *, is_dry_run: bool) -> list[object]:
+        """Returns the values that a cursor is signed for. A request with other values cannot use the cursor.
+
+        `tag` is added only if it is set, so that servers of releases without tags build the same list.
+        """
+        *filters, tag = astuple(criteria)
+        return ["run-now", self.principal.namespace_id, *filters, is_dry_run, *tag_binding(tag)]
 
 
 def _as_of(fields: Fields) -> int:

@@ -198,19 +198,9 @@ class Tasks(TaskEndpoint):
     )
     def get(self, request: Request) -> HttpResponse:
         filters = _filter(self.query)
-        # A cursor is signed for these values, so it is valid only with the same filters. Newer filters appear only if
-        # they are set, so that servers of earlier releases build the same list and accept the same cursors.
-        binding = [
-            filters.parent_task_id or "tasks", self.principal.namespace_id, filters.queue_id,
-            [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
-            filters.created_from, filters.created_to, filters.dead, *tag_binding(filters.tag),
-        ]  # fmt: skip
-        if filters.fairness_key is not None:
-            binding.append(filters.fairness_key)
-        if filters.in_sequence is not None:
-            if filters.parent_task_id is not None:
-                raise InvalidArgument.field("in_sequence", "must not be given together with parent_task_id")
-            binding.append(["sequence", filters.in_sequence])
+        if filters.in_sequence is not None and filters.parent_task_id is not None:
+            raise InvalidArgument.field("in_sequence", "must not be given together with parent_task_id")
+        binding = _list_binding(self.principal.namespace_id, filters)
 
         def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
             found, last = task_lists.page(self.principal, filters, limit=limit, before=before)
@@ -252,12 +242,15 @@ class TaskBatch(TaskEndpoint):
         if header_values(self.http, "idempotency-key"):
             raise InvalidArgument.field("Idempotency-Key", "must not be sent with a batch: each item has its own key")
         items = read_batch(self.document)
+        # A relay's batch has tasks from many requests, so headers give each item its own trace and enqueue time.
         traces = read_item_traceparents(header_once(self.http, "orbit-item-traceparents"), len(items))
-        times = enqueue_times(self.http, len(items))
-        exempt = indexes_from_acceptance(self.http, len(items))
+        enqueued_at = enqueue_times(self.http, len(items))
+        from_acceptance = indexes_from_acceptance(self.http, len(items))
         with self.batch_budget() as is_over:
             submissions = [
-                self.submission(key, submit, traces[index], times[index], from_acceptance=index in exempt)
+                self.submission(
+                    key, submit, traces[index], enqueued_at[index], from_acceptance=index in from_acceptance
+                )
                 for index, (key, submit) in enumerate(items)
             ]
             results = batches.accept_all(self.principal, submissions, is_over=is_over)
@@ -268,7 +261,8 @@ class TaskBatch(TaskEndpoint):
     def _refuse_if_unusable(self, verdicts: set[batches.Verdict], is_over: Callable[[], bool]) -> None:
         """Refuses the whole request if no item was accepted because the credential or the database is unusable.
 
-        With a cached principal, authentication did not read the database, and so could notice neither.
+        Normally, authentication notices a revoked credential or an outage, and the response is 401 or 503. But this
+        request used a cached principal, so without this check, it would get a 200 in which every item has failed.
         """
         if batches.Verdict.ACCEPTED in verdicts or is_over():
             return
@@ -306,7 +300,7 @@ class Task(Endpoint):
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=limits.WAIT_MS_MAX)
-        seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
+        seen_revision = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         reveal = bool(self.query.flag("reveal"))
         task = reads.get(self.principal, task_id)
         if reveal:
@@ -319,12 +313,12 @@ class Task(Endpoint):
             if message is not None:
                 document["progress"]["message"] = message
         response = self.respond_with_etag({"task": document})
-        if seen is None:  # Use the revision that the task had when the request first ran, before any wait.
-            seen = long_polling.earlier_wait(self.http).get("baseline", task.revision)
+        if seen_revision is None:  # Use the revision that the task had when the request first ran, before any wait.
+            seen_revision = long_polling.earlier_wait(self.http).get("baseline", task.revision)
         # If the client has seen this revision, ask the server to delay the response. `hold` does not block: the server
         # runs the request again after a change, and `earlier_wait` then returns `watched`.
-        if task.revision <= seen:
-            watched = {"task_id": task_id, "revision": task.revision, "baseline": seen}
+        if task.revision <= seen_revision:
+            watched = {"task_id": task_id, "revision": task.revision, "baseline": seen_revision}
             long_polling.hold(self.http, response, wait_ms, kind="task", **watched)
         return response
 
@@ -471,6 +465,24 @@ def _filter(query: Query) -> TaskFilter:
     )
 
 
+def _list_binding(namespace_id: str, filters: TaskFilter) -> list[object]:
+    """Returns the values that the task list's cursors are signed for, so that they are valid only for these filters.
+
+    Newer filters appear only if they are set. Servers of earlier releases then build the same list, and accept the same
+    cursors.
+    """
+    binding: list[object] = [
+        filters.parent_task_id or "tasks", namespace_id, filters.queue_id,
+        [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
+        filters.created_from, filters.created_to, filters.dead, *tag_binding(filters.tag),
+    ]  # fmt: skip
+    if filters.fairness_key is not None:
+        binding.append(filters.fairness_key)
+    if filters.in_sequence is not None:
+        binding.append(["sequence", filters.in_sequence])
+    return binding
+
+
 def _verdict(fields: Fields) -> reconciliation.Verdict:
     """Parses the decision and its fields. Rejects fields that belong to other decisions."""
     text, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
@@ -486,6 +498,7 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
         step_fields = fields.object("step", required=("name",), optional=("result",))
         if step_fields is None:
             raise InvalidArgument.field("step", f"is required with the decision {decision.value}")
+        # The task goes on, so the verdict's `result` is the result of the step.
         step, result = step_fields.required_string("name"), step_fields.node_of("result")
     elif "step" in fields:
         raise InvalidArgument.field("step", f"is allowed only with the decision {Decision.CONTINUE.value}")

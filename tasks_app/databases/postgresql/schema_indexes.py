@@ -13,7 +13,7 @@ from typing import Final
 from tasks_app.shared import tag_index
 
 # Conditions that hold for every row, and that only `hint` adds to a query.
-_ON_REQUEST: Final = {
+_HINT_CONDITIONS: Final = {
     "task_to_claim": "dispatch_at IS NOT NULL",
     "task_of_fairness_key": "available_at <> -1",
     "task_in_state": "abs(lane) <> -1",  # The column is in the index, so counts read no rows.
@@ -25,14 +25,14 @@ _ON_REQUEST: Final = {
 # The WHERE clause of each partial index. No clause may test the state alone: an update by ID tests the state too, so
 # the planner could serve it by reading that whole index.
 CONDITIONS: Final = {
-    **_ON_REQUEST,
+    **_HINT_CONDITIONS,
     # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
     "task_to_claim": (
-        f"{_ON_REQUEST['task_to_claim']} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')"
+        f"{_HINT_CONDITIONS['task_to_claim']} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')"
     ),
-    "task_of_fairness_key": f"{_ON_REQUEST['task_of_fairness_key']} AND (state = 'READY' OR fairness_key IS NOT NULL)",
+    "task_of_fairness_key": f"{_HINT_CONDITIONS['task_of_fairness_key']} AND (state = 'READY' OR fairness_key IS NOT NULL)",
     # Without a hint, this serves only a queue's other states, so that it never competes for ready tasks.
-    "task_in_state": f"{_ON_REQUEST['task_in_state']} OR (queue_id IS NOT NULL AND state <> 'READY')",
+    "task_in_state": f"{_HINT_CONDITIONS['task_in_state']} OR (queue_id IS NOT NULL AND state <> 'READY')",
     # This holds for every row too. It requires a query to test the index's first column.
     "fairness_key_to_expire": "expires_at IS NULL OR expires_at IS NOT NULL",
     # An update writes to every index that has the row, so these leave out the rows that no query looks for.
@@ -88,7 +88,7 @@ def hint(index: str) -> str:
 
     It joins a single empty row, only to have an ON clause. The planner reduces the join to its conditions.
     """
-    conditions = [_ON_REQUEST[index]] if index in _ON_REQUEST else []
+    conditions = [_HINT_CONDITIONS[index]] if index in _HINT_CONDITIONS else []
     if index in _IN_ID_ORDER:
         conditions.append(f"({_IN_ID_ORDER[index]} OR {_SEEMS_EXPENSIVE})")
     return f" JOIN (SELECT) AS {index} ON {' AND '.join(conditions)}" if conditions else ""

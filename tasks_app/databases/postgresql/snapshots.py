@@ -50,19 +50,19 @@ _LAST_ENTRY_IS_NEWER: Final = (
 def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int]:
     """Returns the holders that are older than `before_us`, each with the time since which it is known to exist."""
     found: dict[str, int] = {}
-    dates: dict[str, int | None] = {}  # by horizon, which many sessions can share
+    estimates: dict[str, int | None] = {}  # by horizon, which many sessions can share
     with connection.cursor() as cursor:
         cursor.execute(_HOLDERS)
         for name, horizon, began_us in cursor.fetchall():
-            if began_us is None and horizon not in dates:
-                dates[horizon] = _date(cursor, horizon, before_us)
-            since_us = began_us or dates[horizon]
+            if began_us is None and horizon not in estimates:
+                estimates[horizon] = _estimate_start(cursor, horizon, before_us)
+            since_us = began_us or estimates[horizon]
             if since_us is not None and since_us <= before_us:
                 found[name] = min(since_us, found.get(name, since_us))
     return found
 
 
-def _date(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:
+def _estimate_start(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:
     """Returns when the first audit entry after `horizon` was written, or None if that was after `before_us`.
 
     It does a binary search over the seconds, because an audit entry's id begins with its time.

@@ -63,7 +63,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
             # The pool reserves a connection for lease renewals. They wait for this writer anyway, so it may use that
             # connection rather than wait for readers to return theirs.
             with self.borrowed(may_use_reserve=True):
-                self._wait_for_locks(ends_at - time.monotonic())
+                self._set_lock_timeout(ends_at - time.monotonic())
                 yield
         finally:
             _writer.release()
@@ -81,7 +81,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
         """Does nothing, because SQLite has no statement timeout to raise."""
         return nullcontext()
 
-    def _wait_for_locks(self, seconds: float) -> None:
+    def _set_lock_timeout(self, seconds: float) -> None:
         """Limits the next transaction's wait for the write lock to `seconds`, or to the default if that is shorter."""
         wanted = lock_seconds(seconds, default=SQLITE_LOCK_SECONDS)
         if wanted != self._lock_wait:

@@ -30,11 +30,11 @@ class SQLiteErrors(Errors):
 
     def constraint(self, error: Exception) -> str | None:
         found = _FAILED_CHECK.fullmatch(str(error))
-        return found[1] if found else _unique_by_columns().get(str(error))
+        return found[1] if found else _unique_constraints_by_message().get(str(error))
 
 
 @cache
-def _unique_by_columns() -> dict[str, str]:
+def _unique_constraints_by_message() -> dict[str, str]:
     """Maps the message of each possible unique violation to the constraint's name, which the message lacks.
 
     As on the other engines, a primary key is called "PRIMARY", and a unique column's constraint has the column's name.

@@ -179,7 +179,7 @@ def confirm(
         if not items:
             raise InvalidArgument.field("selection", "none of the tasks exists any more")
         bulk_id = _create_parts(tx, key, items, left_out=left_out, **asked)
-        BulkOperation.objects.filter(pk=bulk_id).update(**{verb.step_column: tx.now_us}, **_run_by(operator))
+        BulkOperation.objects.filter(pk=bulk_id).update(**{verb.step_column: tx.now_us}, **_operator_columns(operator))
         data = {"selected": len(items), **options, "left_out": left_out}
         audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", bulk_id, reason=reason, data=data)
         return bulk_id
@@ -188,7 +188,7 @@ def confirm(
     return run_insert_transaction(run, unique="bulk_form_key_unique", on_unknown=lambda: run_transaction(run))
 
 
-def _run_by(operator: Operator) -> dict[str, str | None]:
+def _operator_columns(operator: Operator) -> dict[str, str | None]:
     """The columns from which a node works out the operator's permissions."""
     application_id = None
     if operator.project_role and operator.application_ids:
@@ -234,7 +234,7 @@ def resume(operator: Operator, bulk_id: str) -> None:
 
     def run(tx: Tx) -> None:
         stopped = BulkOperation.objects.filter(~BulkOperation.IS_RUNNING, pk=bulk_id)
-        if stopped.update(is_denied=False, **{column: tx.now_us}, **_run_by(operator)):
+        if stopped.update(is_denied=False, **{column: tx.now_us}, **_operator_columns(operator)):
             audit.write(tx, operator.actor, "bulk.resume", "bulk", bulk_id)
 
     if progress.remaining:

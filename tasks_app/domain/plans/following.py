@@ -89,7 +89,7 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
     plan, before = plans.find(caller, plan_id, lock=True)
     others = Plan.objects.filter(namespace_id=caller.namespace_id).exclude(pk=plan_id)
     namesake = others.select_for_update().filter(name=name).first()
-    namesake_definition = None if namesake is None else _same_schedule(caller, namesake, definition)
+    namesake_definition = None if namesake is None else _replaceable_definition(caller, namesake, definition)
     if namesake is not None and namesake_definition is not None:
         # If this plan is the newer one, old code has set it again during the deploy, so its definition wins.
         if namesake.removed or plan.updated_at > namesake.updated_at:
@@ -105,7 +105,7 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
     return plan.name
 
 
-def _same_schedule(caller: Principal, plan: Plan, definition: PlanDefinition) -> PlanDefinition | None:
+def _replaceable_definition(caller: Principal, plan: Plan, definition: PlanDefinition) -> PlanDefinition | None:
     """Returns the plan's active definition if it runs the same handler and the caller may replace it, or else None.
 
     The caller may not if the plan is declared in code, or its queue is outside the caller's scope.

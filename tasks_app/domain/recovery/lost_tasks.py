@@ -109,7 +109,7 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
         for entry in batch:
             try:
                 fate = _fate(period, entry)
-                if fate is Fate.NOT_DUE and not entry.task_id and _without_queue(entry).sequence_key is None:
+                if fate is Fate.NOT_DUE and not entry.task_id and _parse_without_queue(entry).sequence_key is None:
                     # The relay will send this pending entry as usual. An entry of a sequence cannot wait for that,
                     # because the later entries that are recovered here would get ahead of it.
                     continue
@@ -169,13 +169,13 @@ def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
 def _unique_scope(entry: Entry) -> tuple[str, str, str] | None:
     """Returns what calls must have in common to share a task, or None if the entry has no unique key."""
     try:
-        request = _without_queue(entry)
+        request = _parse_without_queue(entry)
     except OrbitError:  # `recover` reports the entry.
         return None
     return None if request.unique_key is None else (entry.namespace_id, request.handler, request.unique_key)
 
 
-def _without_queue(entry: Entry) -> SubmitRequest:
+def _parse_without_queue(entry: Entry) -> SubmitRequest:
     """Parses the entry's request with a dummy queue ID, because its queue may not exist yet."""
     return read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))
 
@@ -188,7 +188,7 @@ def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
 
 
 def _fate(period: LostPeriod, entry: Entry) -> Fate:
-    request = _without_queue(entry)
+    request = _parse_without_queue(entry)
     # A debounced call can be due at once, if its debounce group has reached the longest wait.
     due_at, _ = resolve_times(replace(request, debounce=None), entry.submitted_at, enqueued_at=entry.enqueued_at)
     return fate_if_due(request.retry.mode) if due_at <= period.ended_at else Fate.NOT_DUE
@@ -203,7 +203,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
     if fate is Fate.UNKNOWN:
         request = replace(request, debounce=None)
     if entry.from_acceptance and request.debounce is None:
-        request = _with_remaining_periods(request, entry, now_us)
+        request = _with_original_times(request, entry, now_us)
     return replace(
         original,
         request=request,
@@ -218,7 +218,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
     )
 
 
-def _with_remaining_periods(request: SubmitRequest, entry: Entry, now_us: int) -> SubmitRequest:
+def _with_original_times(request: SubmitRequest, entry: Entry, now_us: int) -> SubmitRequest:
     """Returns the request with its delay and deadline counted from the first acceptance instead of now.
 
     A pending entry may never have been accepted, so its deadline still counts from now.

@@ -2,8 +2,9 @@
 
 Every method except `Upkeep.warnings` is abstract, so that an engine cannot silently inherit the behavior of another.
 
-A `Backend` is the connection itself. Its `Upkeep` has checks and maintenance, its `Channel` sends notifications between
-servers, and `Errors` classifies the driver's exceptions.
+Each engine's `DatabaseWrapper`, which is Django's connection object, implements `Backend`. Through it, a caller reaches
+the engine's `Upkeep` for checks and maintenance, and its `Channel` for notifications between Orbit's servers. `Errors`
+classifies the driver's exceptions for `run_transaction`.
 """
 
 from abc import ABC, abstractmethod
@@ -139,8 +140,9 @@ class Channel(ABC):
     def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
         """Sends `payload` to this connection's own listener, and returns the number of all listeners.
 
-        If a live server has no listener, it sends nothing and returns 0. A server is live unless it has stopped, or has
-        had no heartbeat for `silence_seconds`. So the echo's arrival shows that notifications work for every server.
+        If one of Orbit's live servers has no listener, this sends nothing and returns 0. So the arrival of `payload`,
+        the *echo*, shows that notifications work and that every server listens. A server is live unless it has stopped,
+        or has had no heartbeat for `silence_seconds`.
         """
 
 

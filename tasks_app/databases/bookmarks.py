@@ -1,8 +1,11 @@
 """Finds where a read of a time-ordered index range can start, so that it skips dead rows on PostgreSQL.
 
-While an old snapshot keeps vacuum from removing dead rows, they pile up at the start of such a range. A bookmark
-remembers the time at which the live rows began. `bookmarks` has all bookmarks of this process, and
-`shared/bookmarks.py` decides when they are used and refreshed.
+While an old snapshot keeps vacuum from removing dead rows, they pile up at the start of such a range, and every read
+steps over them. So a reader asks `start_time` for the range's bookmark, which is the time of its first live row, and
+starts there.
+
+`shared/bookmarks.py` stores the bookmarks, and hands them out only while a snapshot is old. A background thread keeps
+calling `bookmarks.refresh`, which runs `_find` for each bookmark in use.
 """
 
 import time
@@ -15,7 +18,8 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.shared.bookmarks import Bookmarks
 
 FULL_READ_RATIO: Final = 100  # If reading a whole range took 1 second, the next such read is due 100 seconds later.
-# A row is committed after the time that it records: usually within the first delay, always within the second.
+# A row becomes visible only at its commit, some time after the time that it records. These are the usual and the
+# longest such delay.
 _USUAL_COMMIT_US: Final = US_PER_SECOND
 _LATEST_COMMIT_US: Final = int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND
 
@@ -46,10 +50,10 @@ def start_time(name: Hashable, first_time: FirstTime) -> int | None:
 def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
     """Computes a new bookmark: the time of the first live row, but at least `_USUAL_COMMIT_US` ago.
 
-    That margin lets reads find the rows of the transactions that are about to commit.
+    That margin lets reads find the rows of the transactions that are about to commit. A slower transaction can commit a
+    row before the bookmark. To find such a row, the search starts `_LATEST_COMMIT_US` before the previous bookmark.
 
-    The search starts before the previous bookmark, by as long as a transaction can last. Now and then it covers the
-    whole range, to find edited rows and rows written after a clock was set back.
+    Now and then the search covers the whole range, to find edited rows and rows written after a clock was set back.
     """
     began_at = time.monotonic()
     with reading() as tx:

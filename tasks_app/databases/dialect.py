@@ -41,7 +41,7 @@ class Dialect(ABC):
     @property
     @abstractmethod
     def seeks_among_nulls(self) -> bool:
-        """Whether a read of the NULL entries of a unique index can start at a primary key."""
+        """Whether `column IS NULL AND id > …` can seek to that ID, if `column` has a unique index."""
 
     @property
     @abstractmethod
@@ -86,11 +86,18 @@ class Dialect(ABC):
 
     @abstractmethod
     def null_order(self, column: str) -> str:
-        """The prefix that ORDER BY needs to follow an index in which `column IS NULL` precedes the sorted columns."""
+        """The text to put first in ORDER BY, so that a query with `column IS NULL` needs no sort.
+
+        With an index on (a, b), for example, PostgreSQL sorts for `WHERE a IS NULL ORDER BY b`, but not for
+        `ORDER BY a, b`.
+        """
 
     @abstractmethod
     def oldest_first(self, key: str) -> str:
-        """The clause that returns equal index entries by their time-ordered primary `key`, without sorting them."""
+        """The ORDER BY that returns rows with equal indexed values oldest first, or "" if they come so anyway.
+
+        `key` is the primary key, whose values rise with time.
+        """
 
     @abstractmethod
     def newest_nulls_first(self, column: str, key: str) -> str:
@@ -102,26 +109,38 @@ class Dialect(ABC):
 
     @abstractmethod
     def key_locks(self, keys: Collection[str]) -> list[Query]:
-        """The queries to run before a locking read of unique keys, so that it waits for their uncommitted inserts.
+        """Returns the queries that lock these values of a unique column, whether or not a row has them yet.
 
-        The transaction that inserts a key must run them too.
+        On PostgreSQL, a locking read does not wait for a row that another transaction has inserted but not committed.
+        If the inserter and the reader both run these queries first, the reader does wait.
         """
 
     @abstractmethod
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
-        """Returns queries of which the last is this read, with subqueries that see commits during its lock wait."""
+        """Returns the queries to run in place of a locking read that has subqueries. Use the rows of the last one.
+
+        If the read waits for its lock, its subqueries must see what was committed during the wait. On PostgreSQL, that
+        takes a second run of the read.
+        """
 
     @abstractmethod
     def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
-        """Splits the values of `IN (…)` on a later column of an index into lists that are each read by seeks."""
+        """Splits the values of `column IN (…)` into lists, for a column that is not the first of its index.
+
+        The caller reads each list separately. With one list, PostgreSQL may scan the whole range and filter it, instead
+        of seeking to each value.
+        """
 
     @abstractmethod
     def filter_only(self, column: str) -> str:
-        """The column, for a condition that must not draw the planner away from the index in `force_index`."""
+        """Returns the column as an expression for a WHERE clause, in a form that leads the planner to no index.
+
+        Use it if a test of the bare column could make the planner ignore the index in `force_index`.
+        """
 
     @abstractmethod
     def row_list(self, rows: str) -> str:
-        """The list in `(a, b) IN (…)`."""
+        """Turns `rows`, such as "(1, 2), (3, 4)", into what the engine expects inside `(a, b) IN (…)`."""
 
     @abstractmethod
     def byte_length(self, text: str) -> str:

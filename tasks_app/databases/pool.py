@@ -1,13 +1,15 @@
 """A bounded pool of database connections, shared fairly by the threads of one process.
 
-One connection is reserved for lease renewals. Each of the others goes to the waiting key (usually an application) that
-holds the fewest, and no key gets more than its share. `pooled_wrapper` borrows, opens and checks the connections.
+A thread calls `acquire` to get a *loan*, the right to use one connection, and `release` to end it. `pooled_wrapper.py`
+makes those calls around each transaction, and opens and checks the connections.
 
-A *loan* is a thread's right to use one connection. A *session* here is an open database connection, not a worker's
-session. The *reserve* is the connection for renewals. A key's *share* is 75% of what the other keys leave.
+Each thread borrows for a *key*, which is usually the application that it is working for. A free connection goes to the
+waiting key with the fewest loans. No key may have more than 75% of the connections that the other keys leave. One
+connection, the *reserve*, is set aside for lease renewals, so that busy tenants cannot make leases expire.
 
-A server calls `shrink` periodically. While little happens, the pool is then *shrunken*: it lends one connection at a
-time, and closes the others. It grows again when requests *overlap* (find a connection in use) too often.
+An idle server should keep only one connection open, so the pool counts *overlaps*: requests that find a connection in
+use. A periodic job calls `shrink`. If there were few overlaps, the pool becomes *shrunken*: it lends one connection at
+a time, and closes the others. It grows again after many overlaps, or when a thread has waited for too long.
 """
 
 import math
@@ -37,7 +39,10 @@ class PoolTimeout(OperationalError):
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """An open connection: the attributes of a database wrapper that belong to it, and how to close it."""
+    """An open database connection while it is idle in the pool.
+
+    `attributes` has the driver's connection and its state, which the borrower copies to its Django `DatabaseWrapper`.
+    """
 
     attributes: Mapping[str, object]
     close: Callable[[], None]
@@ -88,11 +93,16 @@ class ConnectionPool:
         loan = Loan(borrower.key, may_use_reserve or borrower.may_use_reserve)
         with self._lock:
             self._waiting.append(loan)
-            self._count_overlaps_and_lend(1 if self._is_in_use() else 0)
+            if self._is_in_use():
+                self._overlaps += 1
+            self._grow_if_busy()
+            self._lend()
             was_shrunken = self._is_shrunken
         if was_shrunken and not loan.granted.wait(min(seconds, TURN_SECONDS_MAX)):
             with self._lock:
-                self._count_overlaps_and_lend(OVERLAPS_MAX + 1)  # This many make the pool grow at once.
+                self._overlaps += OVERLAPS_MAX + 1  # One long wait counts as enough overlaps to make the pool grow.
+                self._grow_if_busy()
+                self._lend()
         if not loan.granted.wait(seconds):
             with self._lock:
                 if not loan.granted.is_set():
@@ -122,8 +132,8 @@ class ConnectionPool:
         Threads then take turns on it, so that periodic jobs that happen to coincide do not reopen the others.
         """
         with self._lock:
-            # A thread makes a shrunken pool grow only at the start of its wait. One that is already waiting could not
-            # undo a shrink, so `_is_shrunken` is left as it is while any thread waits.
+            # `acquire` checks for a shrunken pool only when its wait begins. A thread that is already waiting would not
+            # notice a shrink, and so would not make the pool grow again. The pool therefore shrinks only if none waits.
             if not self._waiting:
                 self._is_shrunken = self._overlaps <= OVERLAPS_MAX
             self._overlaps = 0
@@ -143,12 +153,9 @@ class ConnectionPool:
     def _may_lend(self) -> bool:
         return not (self._is_shrunken and self._is_in_use())
 
-    def _count_overlaps_and_lend(self, count: int) -> None:
-        """Adds to the overlaps, and lets a shrunken pool grow if there are too many. Then lends what it can."""
-        self._overlaps += count
+    def _grow_if_busy(self) -> None:
         if self._overlaps > OVERLAPS_MAX:
             self._is_shrunken = False
-        self._lend()
 
     def _lend(self) -> None:
         """Grants waiting loans: first the reserve, then the other connections. The caller holds the lock."""

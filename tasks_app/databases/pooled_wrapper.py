@@ -1,13 +1,12 @@
 """Makes a Django database backend borrow a connection for each transaction or standalone statement.
 
-A *loan* is the right to use one of the pool's connections. A `Session` is an open connection of the driver, with the
-attributes that describe it, as it rests in the pool. The *reserve* is the connection kept for lease renewals.
+Django gives each thread a `DatabaseWrapper`, which normally keeps its own connection open. With a pool (`pool.py`), the
+wrapper has a connection only during a *use*: a statement, a transaction or a `borrowed()` block. Between uses, its
+`connection` is None. Without a pool, the wrapper keeps its connection as usual.
 
-Each thread still has its own wrapper, whose `connection` is None between loans. A thread never holds two connections,
-so threads cannot deadlock on the pool. Outside `pool.pooling()`, this class changes nothing.
-
-Uses of a connection nest: a statement may run in a transaction, inside `borrowed()`. The outermost use takes a loan
-from the pool (`pool.py`), and returns it when it ends.
+Uses nest, as when a statement runs in a transaction. The outermost use takes a `Loan` from the pool, and attaches the
+loan's open connection to the wrapper. When that use ends, the connection goes back to the pool, unless it may be
+broken. A thread never holds two connections, so threads cannot deadlock on the pool.
 """
 
 import time
@@ -25,13 +24,14 @@ from tasks_app.databases.pooled_cursor import PooledCursor
 from tasks_app.databases.time_limits import RESPONSE_TIMEOUT_SECONDS
 from tasks_app.shared.driver_errors import refuses_login
 
-login_refused = Signal()
+login_refused = Signal()  # `login_watch.py` listens to it.
 
 
 class PooledWrapper(BaseDatabaseWrapper):
     """The base class of every engine's `DatabaseWrapper`, which borrows its connection if there is a pool."""
 
-    session_attributes: ClassVar[tuple[str, ...]] = ()  # describe the driver's connection, and move with it
+    # The names of the wrapper's attributes that describe the driver's connection. They go to the pool with it.
+    session_attributes: ClassVar[tuple[str, ...]] = ()
     has_result_sets: ClassVar[bool] = False  # whether cursors support `nextset()`
     is_lost = False  # set by the engine's backend after a fatal error; the connection is then not used again
 
@@ -41,12 +41,16 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._loan: Loan | None = None
         self._uses = 0  # nested uses of the loan
         self._transaction_has_use = False  # whether one of those uses is an open transaction
-        # Set by `close` or a failed commit. Unlike `is_lost`, it outlasts the loan, until this thread has connected.
+        # Whether this thread must open a new connection instead of reusing an idle one. `close` and a failed commit set
+        # it, and `connect` clears it. Unlike `is_lost`, it stays set from one loan to the next.
         self._must_reconnect = False
 
     @contextmanager
     def borrowed(self, *, may_use_reserve: bool = False) -> Iterator[None]:
-        """Keeps one open connection for the whole block."""
+        """Keeps one open connection for the whole block.
+
+        `may_use_reserve` allows the connection that the pool sets aside for lease renewals.
+        """
         self._begin_use(may_use_reserve=may_use_reserve)
         try:
             self.ensure_connection()
@@ -62,6 +66,7 @@ class PooledWrapper(BaseDatabaseWrapper):
             self.autocommit = True  # as on every idle connection
 
     def _cursor(self, name: str | None = None) -> CursorWrapper:
+        """Makes the cursor for Django's `cursor()`. With a pool, it borrows a connection for each statement."""
         if self._lender is None:
             return cast(CursorWrapper, super()._cursor(name))  # type: ignore[misc]
         cursor = PooledCursor(
@@ -81,6 +86,7 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     @contextmanager
     def temporary_connection(self) -> Iterator[CursorWrapper]:
+        """Yields a real cursor for one block. Unlike Django's version, it does not close a pooled connection."""
         cursor_context = super().temporary_connection() if self._lender is None else self._borrow_cursor()
         with cursor_context as cursor:
             yield cursor
@@ -91,6 +97,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         Django calls this at both ends of a transaction, and when it connects.
         """
         self.validate_no_atomic_block()
+        # Django's method needs a connection. An open transaction has a use already, which this call takes over.
         if not self._transaction_has_use:
             self._begin_use()
         self._transaction_has_use = False
@@ -130,7 +137,8 @@ class PooledWrapper(BaseDatabaseWrapper):
         try:
             super().close()
         finally:
-            if self.closed_in_transaction and self._transaction_has_use:  # Django will not call `set_autocommit`.
+            # `set_autocommit` normally ends a transaction's use, but Django does not call it on a closed connection.
+            if self.closed_in_transaction and self._transaction_has_use:
                 self._transaction_has_use = False
                 self._end_use()
 

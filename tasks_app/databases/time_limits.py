@@ -26,7 +26,8 @@ assert NEXT_STATEMENT_SECONDS < RESPONSE_TIMEOUT_SECONDS, (
     "a lost transaction must have ended before its outcome is looked up"
 )
 
-# Assignments for a SET statement. Only MySQL executes `/*!80000 … */`, and only MariaDB executes `/*M! … */`.
+# The timeouts of each MySQL or MariaDB connection, for the SET statement that it runs first. Only MySQL executes
+# `/*!80000 … */`, and only MariaDB executes `/*M! … */`.
 # MySQL has no separate timeout for sessions in a transaction, so the short one applies to every idle connection there.
 # A thread that has been idle for longer must reconnect.
 SESSION: Final = (

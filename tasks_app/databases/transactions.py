@@ -38,8 +38,8 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# Requests that arrive during a transaction can share the next one. They wait at least this long for the running
-# transaction to end, and then start theirs alongside it (`runtime/patience.py`).
+# For group commits, in which the requests that arrive during one transaction share the next. If the running transaction
+# is slow, the next starts alongside it, but only after waiting at least this long (`runtime/patience.py`).
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -52,7 +52,10 @@ class CommitOutcomeUnknown(Exception):
 
 
 class Restart(OperationalError):
-    """The transaction relied on something outdated, and can succeed once `prepare` has run outside it."""
+    """Raised in a transaction that relied on outdated knowledge, such as a cached list of count parts.
+
+    `run_transaction` rolls back, calls `prepare` to bring that knowledge up to date, and runs the transaction again.
+    """
 
     def __init__(self, reason: str, prepare: Callable[[], None]) -> None:
         super().__init__(reason)
@@ -78,9 +81,10 @@ class Tx:
 
     @contextmanager
     def driver_cursor(self) -> Iterator[None]:
-        """Runs the block's statements on one cursor of the driver. A pooled cursor opens a new one per statement.
+        """Runs all statements of the block on one cursor of the driver, which saves opening one for each.
 
-        Later statements use the pooled cursor again, because another thread may have the connection by then.
+        Outside the block, `_cursor` may be a `PooledCursor`, which borrows a connection for each statement. It is put
+        back at the end, because another thread may have this connection by the time of a later statement.
         """
         pooled = self._cursor
         try:
@@ -109,7 +113,8 @@ class Tx:
     def set_now(self, now_us: Any, *, again: bool = False) -> None:
         """Sets `now_us` to a time that another statement has read, unless it is set already.
 
-        With `again`, a later time replaces it, because rows that were locked in the meantime may carry later times.
+        With `again`, it also advances a time that is set. A transaction needs that after it has locked further rows:
+        another transaction may have stamped those rows with a later time than the first reading.
         """
         if again or self._now_us is None:
             self._now_us = max(int(now_us), self._now_us or 0)
@@ -201,7 +206,8 @@ class Tx:
             raise transaction.TransactionManagementError("a statement failed, so the transaction is rolled back")
 
 
-# Called before every transaction. One that raises OperationalError keeps this process from changing the database.
+# Checks that `run_transaction` calls before each try. A check raises OperationalError to keep this process from
+# changing the database. `upkeep/copies.py` adds one that refuses a copy of the database.
 preconditions: list[Callable[[], None]] = []
 
 
@@ -231,9 +237,11 @@ def run_transaction(
 
     If `fn` calls `tx.set_rollback()`, its result is returned after a rollback, and no `after_commit` action runs.
 
-    `on_unknown` is called when the outcome of COMMIT is unknown; it checks by key or attempt id whether the commit took
-    effect (with a transaction of its own, whose locking read waits for the lost transaction to end) and returns the
-    answer. `within_seconds` limits the lock waits and retries of `fn`, but not those of `on_unknown`.
+    If the outcome of COMMIT is unknown, `on_unknown` is called, and its result is returned instead. It must find out
+    whether the commit took effect, for example by looking up an idempotency key. It does so in a transaction of its
+    own, with a locking read, which waits for the lost transaction to end.
+
+    `within_seconds` limits the lock waits and retries of `fn`, but not those of `on_unknown`.
 
     Raises CommitOutcomeUnknown if `on_unknown` is needed but is missing or cannot reach the database. Raises
     OperationalError if the database cannot be reached or the tries or their time are used up, and whatever `fn` raises.
@@ -266,18 +274,18 @@ def run_transaction(
                 restart.prepare()
         except (OperationalError, InterfaceError) as error:
             code = error_code(error)
-            # `ENGINES` has each engine's interpreter of errors. "Busy" means a locked SQLite database.
-            if code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES):
+            if _is_lock_conflict(error, code):
                 telemetry.database_retried(code)
                 if try_number == TRIES_MAX or time.monotonic() >= ends_at:
                     raise
-            elif committing or is_lost(error):
+            elif committing:
+                # Even an explicit error leaves the outcome open. A server that has lost its cluster answers with error
+                # 1180 or 3100, but other members of the cluster may have committed.
                 _drop(connection)
-                if committing:
-                    # Even an explicit error leaves the outcome open. A server that has lost its cluster answers
-                    # with error 1180 or 3100, but other members of the cluster may have committed.
-                    telemetry.commit_outcome_unknown()
-                    return _resolve(on_unknown, error, end_sql)
+                telemetry.commit_outcome_unknown()
+                return _resolve(on_unknown, error, end_sql)
+            elif is_lost(error):
+                _drop(connection)
                 telemetry.database_retried(code)
                 # Do not wait here for a database that is down: the caller has its own timeout.
                 if try_number >= 2:
@@ -301,7 +309,10 @@ def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
 def run_verified_transaction(
     fn: Callable[[Tx], T], *, on_unknown_commit: Callable[[T], T], within_seconds: float = TRANSACTION_SECONDS_MAX
 ) -> T:
-    """Like `run_transaction`. `on_unknown_commit` gets the result of `fn`, and returns what was committed of it."""
+    """Like `run_transaction`, for a caller that needs the result of `fn` to check an unknown commit.
+
+    `on_unknown_commit` gets that result, looks up how much of it was committed, and returns the corrected result.
+    """
     results: list[T] = []
 
     def run(tx: Tx) -> T:
@@ -310,6 +321,11 @@ def run_verified_transaction(
 
     # `results` has one item per try. The last one belongs to the try whose COMMIT is in doubt.
     return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]), within_seconds=within_seconds)
+
+
+def _is_lock_conflict(error: Exception, code: ErrorCode) -> bool:
+    """Whether the transaction lost to another one, as in a deadlock, a lock timeout or a locked SQLite database."""
+    return code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES)
 
 
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str | None) -> T:
@@ -352,10 +368,10 @@ def run_insert_transaction(fn: Callable[[Tx], T], *, unique: str, on_unknown: Ca
 
 
 def violated(error: Exception, *constraints: str) -> bool:
-    """Whether a statement failed because it broke one of these constraints, unique or CHECK; any, if none is named.
+    """Whether a statement violated one of these unique or CHECK constraints. Without names, any of them counts.
 
-    The names are those of the models' constraints, the same on every engine; `PRIMARY` is any primary key, and a column
-    that was declared unique has its own name (`username`).
+    Use the constraint's name in the model, which works on every engine. A primary key is called `PRIMARY`, and the
+    constraint of a field with `unique=True` has the column's name, such as `username`.
     """
     if not isinstance(error, IntegrityError):
         return False

@@ -1,7 +1,8 @@
 """The MySQL and MariaDB backend. It extends Django's with fewer round trips and checks of idle connections.
 
 Django opens a transaction with `SET autocommit=0` and ends it with `COMMIT; SET autocommit=1`: three round trips. This
-backend sends those settings in the packet of the next statement, so only COMMIT needs its own round trip.
+backend puts the SET statements before the next statement, as its *preamble*, and sends them together in one *packet*.
+Only COMMIT then needs a round trip of its own.
 
 It never uses START TRANSACTION in an autocommit session. Galera can roll a transaction back between two statements of
 one packet. The remaining statements would then commit on their own, and COMMIT would succeed
@@ -43,6 +44,7 @@ from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL ends idle sessions after that"
 
 
+# Matches a SELECT that locks no rows.
 _PLAIN_READ = re.compile(r"\s*\(?\s*SELECT\b(?!.*\bFOR\s+UPDATE\b)", re.IGNORECASE | re.DOTALL)
 
 
@@ -58,7 +60,8 @@ class CursorWrapper(mysql_base.CursorWrapper):
         try:
             return self._execute(query, args)
         except OperationalError:
-            if not (self._connection.is_lost and self._connection.autocommit and _PLAIN_READ.match(query)):
+            may_retry = self._connection.is_lost and self._connection.autocommit and _PLAIN_READ.match(query)
+            if not may_retry:
                 raise
         self._connection.ensure_connection()
         self.cursor = self._connection.connection.cursor()
@@ -167,6 +170,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         """Does nothing, because `take_preamble` sends the setting with the next statement."""
 
     def _start_transaction_under_autocommit(self) -> None:
+        """Notes that a transaction has begun, and sends nothing. Django calls this when `atomic` opens one."""
         self._begin_pending = True
 
     def take_preamble(self) -> list[str]:

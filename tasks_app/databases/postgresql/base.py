@@ -1,10 +1,13 @@
 """The PostgreSQL backend. Unlike Django's, it keeps no state in a shared session, so it works behind PgBouncer.
 
-The driver is always in autocommit mode. BEGIN and the transaction's settings (`session`) travel in the packet of the
-first statement, as its *preamble*. A packet is several statements, joined by semicolons and sent at once. A statement
-outside a transaction gets the same settings, because the server runs a packet as one transaction. A direct connection
-(one without a pooler) keeps the usual settings in its session, so its plain reads are sent alone. There are no prepared
-statements and no server-side cursors.
+Behind such a pooler, each transaction may get another session, so it must apply Orbit's settings (`session.py`) itself.
+To save round trips, the driver stays in autocommit mode, and the cursor puts BEGIN and the settings before the
+transaction's first statement. Those added statements are the *preamble*. They are joined to the statement with
+semicolons, and sent with it as one *packet*.
+
+A statement outside a transaction gets a preamble too. The settings apply to it, because PostgreSQL runs a packet as one
+transaction. A *direct* connection, which has no pooler, stores the usual settings in its session instead, so its plain
+reads need no preamble. There are no prepared statements and no server-side cursors.
 
 A connection that has been idle is pinged before its next use outside a transaction. It is discarded if its server is
 gone or refuses writes, and the next one may reach another server.
@@ -40,7 +43,11 @@ class DatabaseOperations(operations.DatabaseOperations):
         return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))
 
     def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
-        """Converts a column's case by the same rules as the pattern's. Its own collation, "C", knows only ASCII."""
+        """Makes lookups such as `icontains` work for letters outside ASCII.
+
+        Django compares `UPPER(column)` with `UPPER(pattern)`. Orbit's columns have the collation "C", in which UPPER
+        leaves "é" unchanged, so the column is converted with the default collation, as the pattern is.
+        """
         cast = super().lookup_cast(lookup_type, internal_type)
         return cast.replace("UPPER(%s::text)", 'UPPER(%s::text COLLATE "default")')
 
@@ -49,6 +56,7 @@ class DatabaseOperations(operations.DatabaseOperations):
         return super().bulk_insert_sql(fields, placeholder_rows).replace(' COLLATE "C"[]', "[]")
 
     def compose_sql(self, sql: str, params: Any) -> str:
+        """Writes the parameters into the SQL for Django. That takes the driver's cursor, so it borrows a connection."""
         with self.connection.borrowed(), self.connection.connection.cursor() as cursor:
             composed = cursor.mogrify(sql, params)
         return composed.decode() if isinstance(composed, bytes) else str(composed)
@@ -88,6 +96,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         return connection
 
     def init_connection_state(self) -> None:
+        """Configures and checks a new connection. Django calls this after it has connected."""
         self._session_settings = None
         super().init_connection_state()
         self._configure_session()
@@ -98,8 +107,8 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
         A standby lacks the session's settings and the latest commits. Pgpool-II chooses one per connection.
         """
-        # Each question returns a row if its answer is yes. Asking the first again rules out a standby that was promoted
-        # between the first two.
+        # Each question returns a row if its answer is yes. A standby that is promoted between the first two questions
+        # would answer yes to both, although there is no proxy. The third question rules that out.
         questions = (session.READS_FROM_STANDBY, session.WRITES_TO_PRIMARY, session.READS_FROM_STANDBY)
         if all(self._send(question) for question in questions):
             self.close()
@@ -157,9 +166,10 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     def transaction_end_sql(self) -> str:
         """Returns SQL with which another connection waits until the current transaction has ended and is replicated.
 
-        The first statement waits for the transaction's advisory lock. That is not enough: if a commit's wait for a
-        standby is interrupted, the commit is visible but not replicated. So the second statement locks an arbitrary
-        row, which writes to the log. The waiter's own COMMIT then returns only once the standby has both commits.
+        `run_transaction` runs it if the response to COMMIT is lost. The first statement waits for the advisory lock
+        that `preamble` took, and so for the transaction's end. The commit may then be visible although no standby has
+        it yet. So the second statement locks an arbitrary row, which writes to the write-ahead log. That makes the
+        waiting connection's own COMMIT wait for the standby, which gets the log in order and so has both commits.
         """
         return f"SELECT {self._transaction_lock}; SELECT FROM django_migrations LIMIT 1 FOR KEY SHARE"
 
@@ -182,12 +192,12 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         needed = session.Settings(options.get("assume_role"), self._lock_wait, is_long)
         if is_standalone_read and needed == self._session_settings:
             return []
-        # This is one SELECT that sets what the session lacks, so the lock below can be added as another column.
+        # `settings` is a single SELECT, which sets what the session lacks.
         settings = session.local_settings(needed, self._session_settings, self.connection.info.server_version)
         if self.autocommit:
             return [session.STANDALONE, settings]
         self._transaction_lock = f"pg_advisory_xact_lock({secrets.randbits(63)})"
-        return [session.BEGIN, f"{settings}, {self._transaction_lock}"]
+        return [session.BEGIN, f"{settings}, {self._transaction_lock}"]  # The lock is one more column of the SELECT.
 
     @contextmanager
     def round_trip(self, *, commits: bool = False) -> Iterator[None]:
@@ -207,8 +217,8 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             elif state not in errors.ROLLED_BACK_STATES:
                 raise
             raise OperationalError(*error.args) from error
-        # The server warns if a commit's wait for a standby was canceled. That warning has no SQLSTATE of its own and
-        # its text is translated, so every warning is taken for it.
+        # The server warns if a commit's wait for a standby was canceled. That warning cannot be told from others: it
+        # has no SQLSTATE of its own, and its text is translated. So any warning makes the commit doubtful.
         if warnings:
             raise OperationalError(f"the commit may not be replicated: {warnings[0].strip()}")
 

@@ -1,7 +1,10 @@
-"""The channel on which processes announce new events. A database has one Orbit schema, so it needs one channel.
+"""Lets Orbit's servers notify each other of new events, with PostgreSQL's LISTEN and NOTIFY.
 
-Each server has one *listener*, a connection that has run LISTEN. An *echo* is a notification that a listener sends to
-itself, to prove that notifications arrive. `round_trip` limits a request's time and notes a lost connection.
+Each server has one *listener*, a connection that has run LISTEN. A database has one Orbit schema, so all servers use
+the same channel. To prove that notifications arrive, a listener also sends one to itself, the *echo*.
+
+The statements go straight to the driver's connection. `connection.round_trip` gives them what the backend's cursor
+would: a time limit, and the detection of a lost connection.
 """
 
 from __future__ import annotations

@@ -82,6 +82,7 @@ def faults(connection: BaseDatabaseWrapper) -> list[str]:
     return [
         *_setting_faults(server),
         *_search_path_faults(connection, server),
+        # These three stop at the first fault. The last reads a table, which needs the privileges that the others check.
         *(_schema_faults(connection, server) or _table_faults(connection, server) or _sharing_faults(connection)),
     ]
 
@@ -137,9 +138,9 @@ def _setting_faults(server: Server) -> list[str]:
             " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
             " Run: ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()"
         )
-    # A transaction cannot set the next two settings for itself. `standard_conforming_strings` applies when its
-    # statements are parsed, before its own settings take effect. `DateStyle` applies when the driver reads the rows,
-    # after its own settings have expired.
+    # Orbit applies most settings in each transaction, but that does not work for the next two. PostgreSQL uses
+    # `standard_conforming_strings` to parse the statements, before the transaction's settings take effect. The driver
+    # uses `DateStyle` to read the rows, when those settings may have expired.
     if not server.has_standard_strings:
         found.append(
             f"standard_conforming_strings is off. Run: {server.set_default('standard_conforming_strings = on')}"
@@ -160,7 +161,8 @@ def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list
     with connection.cursor() as cursor:
         cursor.execute("SELECT schemaname FROM pg_tables WHERE tablename = 'django_migrations'")
         projects = {schema for (schema,) in cursor.fetchall()} - {SCHEMA}
-    if projects.isdisjoint(path[path.index(SCHEMA) :]):
+    from_orbit_on = path[path.index(SCHEMA) :]  # A schema that comes earlier in the path is not hidden.
+    if projects.isdisjoint(from_orbit_on):
         return []
     others = ", ".join(connection.ops.quote_name(schema) for schema in path if schema != SCHEMA)
     return [

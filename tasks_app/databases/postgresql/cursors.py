@@ -32,7 +32,10 @@ _NUL_IN_SEARCHES: Final = "\x01\uffff"  # sorts next to NUL, and is neither prin
 
 
 def _searchable(query: str, args: Parameters) -> Parameters:
-    """Lets a search for text with NUL find nothing. PostgreSQL cannot store NUL, and the drivers refuse to send it."""
+    """Replaces NUL in the parameters of a plain read, so that a search for such text finds nothing instead of failing.
+
+    PostgreSQL cannot store NUL, and the drivers refuse to send it.
+    """
     values = args if isinstance(args, Sequence) else ()
     if any(isinstance(value, str) and "\0" in value for value in values) and _PLAIN_READ.match(query):
         return [value.replace("\0", _NUL_IN_SEARCHES) if isinstance(value, str) else value for value in values]
@@ -53,7 +56,8 @@ class CursorWrapper:
         try:
             return self._execute(query, args)
         except OperationalError:
-            if not (self._connection.is_lost and self._connection.autocommit and _PLAIN_READ.match(query)):
+            may_retry = self._connection.is_lost and self._connection.autocommit and _PLAIN_READ.match(query)
+            if not may_retry:
                 raise
         self._connection.ensure_connection()
         self.cursor = self._connection.create_cursor().cursor

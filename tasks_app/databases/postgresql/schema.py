@@ -64,6 +64,7 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
     def _unique_sql(
         self, model: type[Model], fields: "Sequence[Field[Any, Any]]", name: str, **options: object
     ) -> str | None:
+        """Adapts a unique constraint of a new table: adds its condition, and reorders its columns."""
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
         # False sorts first, so this moves the index's preferred column, if it has one, to the front.
@@ -72,6 +73,7 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
         return clause
 
     def _field_should_be_indexed(self, model: type[Model], field: "Field[Any, Any]") -> bool:
+        """Tells Django to create no index for the foreign keys in `UNINDEXED_REFERENCES`."""
         is_wanted = (model._meta.db_table, field.column) not in schema_indexes.UNINDEXED_REFERENCES
         return is_wanted and super()._field_should_be_indexed(model, field)  # type: ignore[misc]
 

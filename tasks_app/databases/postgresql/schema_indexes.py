@@ -6,6 +6,9 @@ so it may choose a bad one, and PostgreSQL has no index hints to prevent that.
 Orbit imitates hints with partial indexes, which a query can use only if its WHERE clause implies the index's condition.
 `schema.py` creates some indexes with a condition that is always true. `hint` adds that condition to the queries that
 should use the index, and so the other queries cannot use it.
+
+For example, `task_in_namespace` has the condition `yields <> -1`. Every task meets it, but the planner does not know
+that. It therefore considers the index only for a query that contains `yields <> -1` too.
 """
 
 from typing import Final
@@ -22,18 +25,22 @@ _HINT_CONDITIONS: Final = {
     **tag_index.CONDITIONS,
 }
 
-# The WHERE clause of each partial index. No clause may test the state alone: an update by ID tests the state too, so
-# the planner could serve it by reading that whole index.
+# The WHERE clause of each partial index. No clause may test only the state. An update such as
+# `WHERE task_id = … AND state = 'READY'` would imply that clause, and the planner might then read the whole index to
+# find the one row.
 CONDITIONS: Final = {
     **_HINT_CONDITIONS,
     # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
     "task_to_claim": (
         f"{_HINT_CONDITIONS['task_to_claim']} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')"
     ),
-    "task_of_fairness_key": f"{_HINT_CONDITIONS['task_of_fairness_key']} AND (state = 'READY' OR fairness_key IS NOT NULL)",
-    # Without a hint, this serves only a queue's other states, so that it never competes for ready tasks.
+    "task_of_fairness_key": (
+        f"{_HINT_CONDITIONS['task_of_fairness_key']} AND (state = 'READY' OR fairness_key IS NOT NULL)"
+    ),
+    # A query without the hint can use this index only if it names a queue and a state other than READY. So the planner
+    # cannot choose it for a claim.
     "task_in_state": f"{_HINT_CONDITIONS['task_in_state']} OR (queue_id IS NOT NULL AND state <> 'READY')",
-    # This holds for every row too. It requires a query to test the index's first column.
+    # This holds for every row too, but the planner can prove it only for a query that tests `expires_at`.
     "fairness_key_to_expire": "expires_at IS NULL OR expires_at IS NOT NULL",
     # An update writes to every index that has the row, so these leave out the rows that no query looks for.
     "task_to_wake": "wake_at IS NOT NULL",
@@ -45,9 +52,9 @@ CONDITIONS: Final = {
 }
 
 # For `ORDER BY id LIMIT n`, the planner may prefer the primary key to these indexes, and read the whole table if the
-# matches are at its other end. So `hint` adds the test `<condition below> OR <something that seems expensive>`. The
-# index's own condition implies that test, so a plan that uses the index can drop it. Every other plan must run the
-# test for each row, and therefore seems costly.
+# matches are at its other end. To make that plan seem costly, `hint` adds the test `<condition> OR <_SEEMS_EXPENSIVE>`.
+# All rows of the wanted index meet the condition, so a plan that uses the index can omit the test. Every other plan
+# must run the test for each row.
 _IN_ID_ORDER: Final = {
     "task_in_namespace": CONDITIONS["task_in_namespace"],
     "task_needing_attention": CONDITIONS["task_needing_attention"],

@@ -47,7 +47,8 @@ USUAL: Final = Settings()
 def session_settings(*, announced_pid: int, server_version: int) -> str:
     """A statement that applies `USUAL` to the session and returns a row, but only on a direct connection.
 
-    A pooler announces a made-up process id when a client connects, because it has to route cancel requests itself.
+    `announced_pid` is the process ID that the client was told when it connected. A pooler announces a made-up one,
+    because it has to route cancel requests itself. The connection is therefore direct if that ID is the session's own.
     """
     values = _values(USUAL, server_version) | {"default_transaction_isolation": "read committed"}
     return f"SELECT {_set_configs(values, is_local=False)} WHERE pg_backend_pid() = {announced_pid}"
@@ -65,6 +66,7 @@ def local_settings(settings: Settings, of_session: Settings | None, server_versi
 
 
 def _values(settings: Settings, server_version: int) -> dict[str, str]:
+    """Returns the values of PostgreSQL's configuration parameters for these settings, by name."""
     role, lock_seconds, is_long = settings
     client_silence = "0" if is_long else f"{NEXT_STATEMENT_SECONDS}s"  # "0" turns a timeout off.
     values = {
@@ -92,7 +94,7 @@ def _set_configs(values: dict[str, str], *, is_local: bool) -> str:
 
 
 def without_preamble(packet: str) -> str:
-    """The packet's own statements."""
+    """Removes the two statements of the preamble from a packet, if it has them."""
     return packet.split("; ", 2)[-1] if packet.startswith((BEGIN, STANDALONE)) else packet
 
 

@@ -1,11 +1,11 @@
 """Finds what keeps vacuum from removing the old row versions that every claim has to step over.
 
-A *holder* is a session, prepared transaction or replication slot that has a *horizon*: the oldest transaction id that
-it needs. Vacuum keeps the row versions from that transaction on.
+A session, a prepared transaction or a replication slot can each still need old row versions. Such a *holder* has a
+*horizon*, the oldest transaction ID that it needs, and vacuum keeps all versions from that transaction on.
 
-PostgreSQL shows every horizon, but only a privileged user sees when another user's transaction began. Standbys and
-replication slots have no start time at all. The age of a holder without one is estimated from the audit log, whose rows
-have both a time and a transaction id (`xmin`).
+To report a holder, Orbit must know how old it is. PostgreSQL shows every horizon, but only a privileged user sees when
+another user's transaction began. Standbys and replication slots have no start time at all. In those cases, the audit
+log translates the horizon into a time, because each audit row has both a time and a transaction ID (`xmin`).
 """
 
 from bisect import bisect_left
@@ -20,8 +20,8 @@ from tasks_app.instants import US_PER_SECOND
 DATED_SECONDS_MAX: Final = 7 * 86_400  # transaction ids wrap around, so much older ones cannot be compared
 
 # Selects (name, horizon, start time or NULL) of each holder.
-# - The id of an open writing transaction, in any database, becomes the horizon of every later reader. The writer is
-#   then the cause, so those readers are left out.
+# - While a writing transaction is open, in any database, its ID is the horizon of every reader that begins later. Only
+#   the writer is to blame, so a reader is left out if its horizon is a writer's ID.
 # - A reader matters only in this database, or as a standby's session, which has no database.
 # - Vacuums are left out, because they do not hold each other back.
 _HOLDERS: Final = """
@@ -40,7 +40,8 @@ _HOLDERS: Final = """
         UNION ALL SELECT * FROM readers WHERE horizon IS NOT NULL AND horizon NOT IN (SELECT horizon FROM writers)
     ) holders
 """
-# Whether the last audit entry in a range of IDs was written by a transaction that is no older than a horizon.
+# Takes a horizon and a range of audit IDs. Selects whether the last entry in the range was written by the horizon's
+# transaction or a later one. `age` counts backwards from the current transaction.
 _LAST_ENTRY_IS_NEWER: Final = (
     "SELECT age(xmin) <= age(%s::xid) FROM orbit_audit_entry WHERE audit_id >= %s AND audit_id < %s"
     " ORDER BY audit_id DESC LIMIT 1"
@@ -63,15 +64,15 @@ def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int
 
 
 def _estimate_start(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:
-    """Returns when the first audit entry after `horizon` was written, or None if that was after `before_us`.
+    """Returns the earliest second at which the audit log shows that `horizon` existed, or None if after `before_us`.
 
-    It does a binary search over the seconds, because an audit entry's id begins with its time.
+    If a later transaction had written an audit entry by some time, then the horizon's transaction had begun by that
+    time too. An entry's ID begins with its time, so a binary search over the seconds finds the first such entry.
     """
     seconds = range(before_us - DATED_SECONDS_MAX * US_PER_SECOND, before_us + 1, US_PER_SECOND)
 
-    # If an entry before `at_us` is newer than the horizon, the horizon existed by then. `id_floor` turns a time into
-    # the smallest ID of that time.
     def existed_at(at_us: int) -> bool:
+        # `id_floor` turns a time into the smallest ID of that time.
         cursor.execute(_LAST_ENTRY_IS_NEWER, [horizon, id_floor(seconds.start), id_floor(at_us)])
         row = cursor.fetchone()
         return row is not None and bool(row[0])

@@ -3,7 +3,6 @@
 The base class `Dialect` says what each method is for.
 
 In a signature, `key` names the column or columns that identify a row. A `Query` is a statement and its parameters.
-Several methods return nothing or their argument unchanged, because they work around problems of other engines.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -12,7 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from tasks_app.databases.dialect import SUBSTITUTE_INDEXES, Dialect, Query, Rows, assignments, insert_statement
 
-_ARMS_MAX = 500  # of one UNION: SQLITE_MAX_COMPOUND_SELECT
+_ARMS_MAX = 500  # the most SELECTs in one UNION (SQLITE_MAX_COMPOUND_SELECT); longer lists are nested
 
 
 class SQLiteDialect(Dialect):
@@ -52,6 +51,7 @@ class SQLiteDialect(Dialect):
         return " UNION ALL ".join(f"SELECT * FROM ({select})" for select in selects)
 
     def null_order(self, column: str) -> str:
+        """Adds nothing to ORDER BY, which can follow an index here even after a test of `column IS NULL`."""
         return ""
 
     def oldest_first(self, key: str) -> str:
@@ -65,15 +65,19 @@ class SQLiteDialect(Dialect):
         return []
 
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
+        """Returns the read unchanged: with one writer, nothing can be committed while it runs."""
         return [locking_read]
 
     def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
+        """Keeps the values of `IN (…)` in one list, because SQLite seeks to each of them."""
         return [values]
 
     def filter_only(self, column: str) -> str:
+        """Returns the bare column, because a condition on it cannot draw the planner away from a forced index."""
         return column
 
     def row_list(self, rows: str) -> str:
+        """Returns the list for `(a, b) IN (…)`, which must be a subquery here."""
         return f"VALUES {rows}"
 
     def byte_length(self, text: str) -> str:

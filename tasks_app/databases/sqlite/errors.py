@@ -43,12 +43,13 @@ def _unique_constraints_by_message() -> dict[str, str]:
     for model in apps.get_models():
         table, fields = model._meta.db_table, model._meta.local_fields
         columns = {field.name: field.column for field in fields}
-        named: list[tuple[str, Sequence[str]]] = [
+        field_names_by_constraint: list[tuple[str, Sequence[str]]] = [
             ("PRIMARY" if field.primary_key else str(field.column), [field.name]) for field in fields if field.unique
         ]
         for constraint in model._meta.constraints:
             if isinstance(constraint, UniqueConstraint):
-                named.append((str(constraint.name), constraint.fields))
-        for name, parts in named:
-            found["UNIQUE constraint failed: " + ", ".join(f"{table}.{columns[part]}" for part in parts)] = name
+                field_names_by_constraint.append((str(constraint.name), constraint.fields))
+        for name, field_names in field_names_by_constraint:
+            listed = ", ".join(f"{table}.{columns[field_name]}" for field_name in field_names)
+            found[f"UNIQUE constraint failed: {listed}"] = name
     return found

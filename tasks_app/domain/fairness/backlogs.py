@@ -1,16 +1,19 @@
 """Keeps `orbit_key_backlog`, the index of fairness keys that claims read, in sync with the tasks. Enforces key limits.
 
-A key occupies one *slot* for each reserved or running task, and its *share* is its slots divided by its weight. The
-queue's `key_clock` is the position of its round robin, and a key's *turn* is the clock value at which the key is next.
-Claims rank the keys by share and turn. A key's *gate* (`limits/key_gates.py`) has its limits, including its *budget*,
-the token bucket of its start rate. A gate is *idle* until the key's tasks have been counted into it.
+A claim must find the keys that are next in line without reading all tasks. So the table has a row for each *group* of a
+key's claimable tasks: those with the same lane, handler and tier. Each row repeats the values by which claims rank the
+key. The first is its *share*: its *slots* (reserved and running tasks) divided by its weight. Ties go to the earlier
+*turn* in the queue's round robin (`rules/key_choice.py`).
 
-The table has a row for each *group* of a key's claimable tasks: those with the same lane, handler and priority tier.
-Each row repeats the key's share and turn. The ledger calls `recompute` when it writes a transaction's changes.
+When the ledger writes a transaction that has changed a key, it calls `recompute`, which has three steps:
 
-A transaction that changes a key first writes its tasks. It then locks the queue's row, checks which of the key's rows
-still have a task, and counts the key's slots if it has limits. Under that lock, each transaction sees the tasks of all
-earlier ones. Limits are therefore exact, and a row is never deleted while its key has a claimable task.
+1. Reading. It writes the tasks, and locks the queue's row. It then reads the key's rows, and whether each still has a
+   task. It also reads the key's *gate* (`limits/key_gates.py`), which has its limits and how much of them is used.
+2. Deciding. It checks the transaction's claims and starts against the gate, and works out the new share and turn.
+3. Writing. It returns the statements that insert, update and delete the key's rows.
+
+Under the queue's lock, each transaction sees the tasks of all earlier ones. Limits are therefore exact, and a row is
+never deleted while its group has a claimable task.
 
 Changes that affect only the order may come later (`deferred.py`). A row left stale by a crash or by an older release is
 corrected by the next submit for its key, or by maintenance.
@@ -64,7 +67,7 @@ class _Queue(NamedTuple):
     """The columns of a queue that concern keys."""
 
     has_fairness_keys: bool
-    key_clock: int
+    key_clock: int  # the position of the round robin; a turn is a value of this clock
     keyless_turn: int  # the turn of the tasks without a key, which act as one key
 
 
@@ -106,7 +109,10 @@ def is_out_of_date(tx: Tx, changes: KeyChanges) -> bool:
 
 
 def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
-    """Builds the rows of keys whose tasks were written without a ledger. It reads all ready tasks of the keys."""
+    """Builds the rows of keys whose tasks were written without a ledger, as in a change of the namespace's policy.
+
+    It reads all ready tasks of the keys.
+    """
     changes = KeyChanges()
     changes.note_new_task(queue_id)  # so that the queue is marked as having fairness keys
     for key in keys:
@@ -157,8 +163,10 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
             continue  # It was deleted before its deferred changes were written.
 
         has_keys, clock, keyless_turn, *defaults = queue_columns[queue_id]
+        # An idle gate has a key's limits, with no slots in use. The slots of the counted keys are added first.
         idle_gates = key_gates.idle_gates(Defaults._make(defaults), queue.keys, settings)
         gates = key_gates.with_counts(idle_gates, counts)
+        # The gates of the other keys are still idle.
         uncounted_gates = {key: gates[key] for key in gates.keys() - counted_keys}
         stored_shares = {key: key_rows[0].state.share for key, key_rows in rows.items()}
         gates |= gates_with_slots(tx, queue_id, uncounted_gates, stored_shares, queue.keys)
@@ -171,7 +179,9 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
 def _always_counted(changes: QueueChanges) -> list[str]:
     """Returns the changed keys whose reserved and running tasks are counted even if they have no limits.
 
-    A key is left out if the transaction only claims or ends its tasks. `gates_with_slots` handles such a key.
+    These are the keys that gained a claimable task, and those that changed without a claim or a change of slots, for
+    example by getting new settings. Counting corrects a stale share. The remaining keys only had tasks claimed or
+    ended, which happens too often to count each time. `gates_with_slots` handles them.
     """
     return [key for key, change in changes.keys.items() if change.groups or not (change.claimed or change.slots)]
 
@@ -182,7 +192,8 @@ def gates_with_slots(
     """Returns the `idle` gates with the slots that their keys occupy after this transaction's claims and finishes.
 
     Counting is slow on a busy queue, because the index still has the entries of tasks that have just ended. So only
-    keys with limits are counted, in another round trip. For the others, the stored share is adjusted.
+    keys with limits are counted, in another round trip. For any other key, the slots are worked out from its stored
+    share in `shares`, plus this transaction's change.
     """
     limited: dict[str, KeyGate] = {}
     adjusted: dict[str, KeyGate] = {}
@@ -247,7 +258,7 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
         share = key_choice.share_of(gate.running, gate.weight)
         state = _KeyState(share, turn, turn_at, opens_at(gate, now_us))
         rows = snapshot.rows[key]
-        gained_groups = changes.keys[key].groups
+        gained_groups = changes.keys[key].groups  # They have a new claimable task, so each needs a row.
         if gained_groups:
             missing = gained_groups - {row.group for row in rows}
             inserts += [(queue_id, key, *group, *state) for group in sorted(missing)]
@@ -273,7 +284,7 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
 
     The gate's counts already include the claimed tasks. Raises KeyLimit.
     """
-    budget = gate.budget
+    budget = gate.budget  # the token bucket of the key's start rate
     if change.starts and budget is not None:
         # In the bucket's unit, one start costs `per_us`.
         level = budget.level_now(now_us) - change.starts * budget.per_us
@@ -300,7 +311,7 @@ def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int
             positions[key] = as_newcomer
             continue
         stored = Position(rows[0].state.turn, rows[0].state.turn_at, gate.weight)
-        # A raised weight brings the key's turn forward.
+        # After its weight is raised, a key must not wait longer than a new key with that weight would.
         positions[key] = min(stored, as_newcomer) if changes.keys[key].has_new_settings else stored
 
     round_robin = RoundRobin(queue.key_clock, positions)
@@ -310,7 +321,7 @@ def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int
 
 
 def opens_at(gate: KeyGate, now_us: int) -> int:
-    """Returns the value of the column `opens_at` for a key with this gate."""
+    """Returns from when claims should consider a key with this gate: OPEN for now, a time, or CLOSED."""
     if gate.closed_reason(now_us) is None:
         return OPEN
     return gate.next_start_at(now_us) or CLOSED

@@ -1,9 +1,11 @@
-"""Collects what a transaction does to fairness keys. Each ledger has a `KeyChanges`, and `backlogs.py` writes it.
+"""Collects what a transaction does to fairness keys, so that the keys' rows can be updated once, at its end.
 
-A key occupies one *slot* for each of its reserved or running tasks. Each claimed task uses one *turn* of its key in the
-queue's round robin (`rules/key_choice.py`).
+Each ledger has a `KeyChanges`, in which it notes every task with a key that is inserted, becomes claimable, is claimed
+or ends. The ledger's last flush passes the object to `backlogs.py`, which updates the rows from which claims choose
+keys. Until then, claims and starts in the same transaction read the object to allow for what is not written yet.
 
-A key's *start budget* is the token bucket of its start rate. The key None stands for the tasks without a key.
+Two things decide a key's rank, and both are tracked here. A key occupies one *slot* for each of its reserved or running
+tasks. And each claimed task uses one *turn* of its key in the queue's round robin (`rules/key_choice.py`).
 """
 
 from collections import defaultdict
@@ -33,7 +35,7 @@ class KeyChange:
     slots: int = 0  # the change in reserved and running tasks
     slots_written: int = 0  # the part of `slots` that has been written to the task rows already
     claimed: int = 0  # the number of tasks claimed
-    starts: int = 0  # to subtract from the start budget
+    starts: int = 0  # the number of tasks started, which count against the key's start rate
     has_new_settings: bool = False
 
     @property
@@ -66,7 +68,7 @@ class KeyChanges:
 
     @property
     def only_free_slots(self) -> bool:
-        """Whether there are changes, and all of them only free the slots of ended attempts."""
+        """Whether there are changes, and all only free slots. The ledger may then use `ended_attempts.py`."""
         if not self.queues:
             return False
         has_new_work = any(queue.turns or queue.has_new_tasks for queue in self.queues.values())
@@ -104,13 +106,14 @@ class KeyChanges:
     def note_read(self, queue_id: str, read: RoundRobin) -> None:
         """Records the round robin as a claim has read it.
 
-        A key that this transaction has read before keeps its position, which reflects the transaction's own claims.
+        A transaction can claim more than once. The stored rows do not show its earlier claims yet, so a key that it has
+        read before keeps the position that it has here.
         """
         known = self._round_robins.setdefault(queue_id, read)
         known.positions = read.positions | known.positions
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
-        """Records that a task was claimed, which uses its key's turn."""
+        """Records that a task was claimed, which uses its key's turn. The tasks without a key share the key None."""
         round_robin = self._round_robins.get(queue_id)
         # `serve` advances the key's turn and the *clock*, which is the current position of the round robin. If the
         # claim has not read the round robin, the clock is None, and is worked out when the changes are written.
@@ -122,7 +125,7 @@ class KeyChanges:
             change.starts += is_started
 
     def note_tasks_written(self) -> None:
-        """Records that the task rows now show all changes so far."""
+        """Records that the task rows now show all changes so far. The ledger calls this after each flush."""
         for queue in self.queues.values():
             for change in queue.keys.values():
                 change.slots_written = change.slots

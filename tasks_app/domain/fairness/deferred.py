@@ -1,17 +1,16 @@
 """Spares the lock on a queue's row when a server claims or ends tasks whose fairness keys have no limits.
 
-While several servers share a queue, each counts its tasks in a row of its own, its *part* (`limits/count_parts.py`).
-Only such a server uses this module.
+Updating a key's rows takes the queue's lock (`backlogs.py`), for which several servers would compete. But if a key has
+no limits, claiming or ending its tasks changes only the order of the keys, and that can be written a little later. This
+applies only while several servers share the queue, so that each has a count part in it (`limits/count_parts.py`).
 
-If the keys have no limits, claiming or ending their tasks changes only the order of the keys. The server keeps that
-change in memory, where its claims take it into account, and `upkeep/key_ranks.py` writes it soon afterwards. The ledger
-asks `is_possible`, and then calls `apply`.
+1. The ledger asks `is_possible`, and then calls `apply`.
+2. After the commit, the changes wait in `unwritten`, where this server's claims take them into account.
+3. The job in `upkeep/key_ranks.py` writes them soon afterwards, and removes them from `unwritten`.
 
-Another transaction may be setting a limit at the same time, and locks all parts to do so. `apply` locks this server's
-part before it checks for limits. So either the check sees the new limit, or the limit's count includes these tasks.
-
-A key's `KeyChange` has `groups` if tasks became claimable, and counts the `slots` (reserved and running tasks) that it
-gained or lost, its `claimed` tasks and its `starts`.
+Another transaction may be setting a limit at the same time, and locks all count parts to do so. `apply` locks this
+server's part before it checks for limits. If the other transaction came first, the check sees the new limit. Otherwise
+the other transaction waits, and then counts these tasks against its limit.
 """
 
 import threading
@@ -40,7 +39,7 @@ class Unwritten:
     """The changes that this server has committed but not written to the keys' rows, as one batch per queue."""
 
     def __init__(self) -> None:
-        self.wakeup = threading.Event()
+        self.wakeup = threading.Event()  # The job that writes the batches waits for it.
         self.queues_with_limits: set[str] = set()  # those in which some key was last seen with a limit or a pause
         self._batches: dict[str, Batch] = {}
         self._lock = threading.Lock()
@@ -92,7 +91,8 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
         batch = unwritten.of(queue_id)
         if len(batch.keys) + len(batch.turns) >= CHANGES_MAX:
             return False
-        if queue.has_new_tasks or any(change.groups for change in queue.keys.values()):
+        adds_tasks = queue.has_new_tasks or any(change.groups for change in queue.keys.values())
+        if adds_tasks:
             # New claimable tasks need their keys' rows at once. If the server crashed before writing those rows, claims
             # would not find the tasks.
             return False
@@ -124,7 +124,11 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 
 def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
-    """Selects each queue, whether any of its keys has a limit or a pause, and whether a changed one has."""
+    """Selects a row (queue_id, has_limits, is_affected) for each changed queue.
+
+    `has_limits` says whether any key of the queue has a limit or a pause. `is_affected` says the same of the keys that
+    this transaction has changed.
+    """
     selects, params = [], []
     for queue_id, queue in changes.queues.items():
         is_affected = "FALSE"

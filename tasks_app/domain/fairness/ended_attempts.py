@@ -1,14 +1,12 @@
-"""Updates the ranking of fairness keys (`orbit_key_backlog`) in a transaction that only ends attempts.
+"""Updates the ranking of fairness keys in a transaction that only ends attempts. It is a shortcut for `backlogs.py`.
 
-The ledger uses this as a shortcut for `backlogs.py`, which handles all other changes. Such a transaction adds and
-removes no rows, and leaves the round robin alone. It lowers each key's *share*: its reserved and running tasks, divided
-by its weight.
+Claims choose keys from the rows of `orbit_key_backlog`. They prefer the key with the lowest *share*: its *slots*
+(reserved and running tasks) divided by its weight. Ending an attempt frees a slot, and so lowers the share. It adds and
+removes no rows, so the ledger calls this module instead of the general `backlogs.recompute`.
 
 Most keys have no settings, so one statement lowers their shares without reading them. Only keys with a weight or limits
-are read and recomputed.
-
-`orbit_key_backlog` has one or more rows for each key with claimable tasks. Their `opens_at` says from when the key's
-limits allow a claim. A key's *gate* has those limits and their use. A *slot* is one reserved or running task.
+are read and recomputed. Such a key may have been at its limit, so its column `opens_at`, which says from when claims
+consider the key, is recomputed too.
 """
 
 from collections.abc import Mapping, Sequence
@@ -67,7 +65,7 @@ def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChang
 
 def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Sequence[Sequence[Any]]) -> None:
     """Writes the shares of the keys in these rows, and reopens those that a freed slot lets start a task."""
-    # An idle gate has the key's limits, with no tasks counted. `gates_with_slots` adds the tasks that remain.
+    # A key's *idle gate* has its limits, with no tasks counted. `gates_with_slots` adds the tasks that remain.
     idle, shares = {}, {}
     for key, _, share, _, max_running, starts, per_ms, *settings in rows:
         idle[key] = key_gates.idle_gate(Defaults(max_running, starts, per_ms), KeyRow._make(settings))

@@ -1,10 +1,10 @@
 """Writes the settings of fairness keys: their weight, limits and pause.
 
-The callers in `tenants/` lock the queue's row first, and publish LIMITS_CHANGED afterwards. A key is *closed* while a
-limit, a pause or a hold lets it start no task. Claims skip it, so new settings must reopen it.
+Claims choose keys from the rows of `orbit_key_backlog`. While a limit, a pause or a hold lets a key start no task, the
+column `opens_at` of its rows marks it as *closed*, and claims skip it. So whenever settings change, the keys that they
+may have closed must be reopened. `store` does that for one key, and `reopen_all` for all keys of a queue.
 
-A key's *budget* is the token bucket of its start rate. `orbit_key_backlog` has the rows from which claims choose keys,
-and its `opens_at` marks a key as closed.
+The callers in `tenants/` lock the queue's row first, and publish LIMITS_CHANGED afterwards.
 """
 
 import logging
@@ -39,7 +39,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
     count_parts.wait_for_writers(tx, queue_id)
     now_us = tx.now_us
     gate = key_gates.read(tx, queue_id, [key])[key]
-    budget = gate.budget
+    budget = gate.budget  # the token bucket of the start rate that has applied so far
     full_at = now_us if budget is None else key_tokens.full_at(budget, now_us)
     is_partly_spent = full_at > now_us
     is_default = settings == KeySettings()

@@ -28,8 +28,9 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
         expiry = full_at(budget, budget.level_at)
         rows.append((queue_id, key, default_weight, is_paused, tokens, budget.level_at, expiry))
     sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
-    # `{old}` is the stored expiry, and `{new}` the inserted one. A row with settings has NULL, and keeps that. The old
-    # expiry also stays if a hold lasts longer, because the hold may have committed after this transaction's read.
+    # If the row exists, `{new}` (the inserted expiry) replaces `{old}` (the stored one), with two exceptions. A row
+    # with settings never expires, and keeps its NULL. And a row must not expire before its hold ends. The hold is
+    # checked in SQL, because it may have been committed after this transaction read the row.
     expires_at = "CASE WHEN {old} IS NULL OR orbit_fairness_key.held_until > {new} THEN {old} ELSE {new} END"
     changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": expires_at}
     clause = tx.dialect.on_conflict("orbit_fairness_key", ("queue_id", "fairness_key"), changes)

@@ -5,8 +5,11 @@ Each process adds its changes of the numbers of unfinished and running tasks to 
 then writes 12 to the queue's row and 0 to both parts. A limit needs the whole count in one row, so setting one closes
 the parts: they are folded and deleted.
 
-A queue has parts exactly when its `parts_folded_at` is set, and `quotas.py` then cannot update its row. Parts are added
-and removed only under the lock of that row. `upkeep/count_parts.py` decides when to open and fold them.
+A queue has parts exactly when its `parts_folded_at` is set. `quotas.py` then writes to a part instead of the queue's
+row. Parts are added and removed only while the queue's row is locked. A periodic job (`upkeep/count_parts.py`) decides
+when to open and fold them.
+
+Releases before 1.8.0, called *older* below, ignore parts, and can make the counts wrong (`recounts.py`).
 """
 
 import threading
@@ -72,6 +75,7 @@ class ProcessParts:
         return parts
 
     def note_written(self, queue_ids: Collection[str]) -> None:
+        """Notes the queues whose counts a transaction changes. The periodic job opens parts only in such queues."""
         with self._lock:
             self._written.update(queue_ids)
 
@@ -127,7 +131,8 @@ def needs_recount(tx: Tx) -> Q:
     has_run_since_fold = Q(heartbeat_at__gte=OuterRef("parts_folded_at"))
     older_servers = Node.objects.filter(is_alive | has_run_since_fold, version__in=_VERSIONS_WITHOUT_PARTS)
 
-    # If a part's server is gone, an older release may have run under its name, and so have left no row of its own.
+    # A server that restarts under the same name takes over its row in `orbit_node`. So an older release may have run
+    # without leaving a row. The only sign is then a part whose own server is gone.
     parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer=_SHARED_WRITER)
     abandoned_parts = parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation"))
     return has_limit | Q(Exists(older_servers)) | Q(Exists(abandoned_parts))
@@ -148,8 +153,8 @@ def seconds_ago(tx: Tx, seconds: int) -> RawSQL:
 def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
     """Gives this process a part in each of the queues that should have parts."""
     queues = lock_queues(tx, queue_ids)
-    # Setting an application's limit locks its queues, but misses a queue that is created meanwhile. Only the
-    # application's lock keeps parts from opening in that queue.
+    # Parts must not open while the application is getting a limit. The transaction that sets the limit locks the
+    # application's queues, but misses a queue that is created meanwhile. So the application is locked here too.
     tx.rows(*lock_applications_query(tx, queues))
     eligible = list(eligible_queues(tx).filter(pk__in=queues).values_list("pk", flat=True))
     Queue.objects.filter(pk__in=eligible).filter(parts_folded_at=None).update(parts_folded_at=tx.now_us)
@@ -176,7 +181,8 @@ def _add_own_parts(tx: Tx, queues: LockedQueues) -> None:
     """Inserts this process's missing parts in the locked queues. `this_process` learns of them after the commit."""
     if not queues:
         return
-    # A server's part looks abandoned unless the server has a recent heartbeat.
+    # Without a recent heartbeat, a part under this server's name would look abandoned to `needs_recount`. The process
+    # then uses the shared part.
     has_heartbeat = _recently_seen_servers(tx).filter(incarnation=this_process.incarnation).exists()
     writer = this_process.incarnation if has_heartbeat else _SHARED_WRITER
     parts = {queue_id: Part(queue_id, queue.application_id, writer) for queue_id, queue in queues.items()}
@@ -211,8 +217,8 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
     # skipped.
     _, part_rows = tx.queries(lock_applications_query(tx, queues), lock_parts_query(tx, queues, skip_locked=True))
     parts = [LockedPart(*row) for row in part_rows]
-    # If one part has counted a task's submission and was skipped, and another has counted its end, the total can be -1.
-    # A queue's row cannot store that, so the queue waits for the next fold.
+    # Skipped parts can make a total negative. Suppose that part A has +1 for a task's submission, and part B has -1 for
+    # its end. If A is skipped, the total is -1. A queue's row cannot store that, so the queue waits for the next fold.
     totals = count_rows.totals_by_queue(queues, parts)
     storable_totals = {queue_id: total for queue_id, total in totals.items() if min(total) >= 0}
     folded_refs = [part.part_ref for part in parts if part.queue_id in storable_totals]
@@ -227,8 +233,8 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
     queues = with_parts(lock_queues(tx, queue_ids))
     if not queues:
         return
-    # The slow recount runs before the parts are locked. A task that is submitted meanwhile also raises the counts, so
-    # the correction stays the same.
+    # The recount is slow, so it runs before the parts are locked. It gives the difference between the true and the
+    # stored counts. A task that is submitted meanwhile raises both by one, so the difference stays valid.
     corrections = {queue_id: recounts.correction_of(tx, queue_id) for queue_id in _needing_recount(tx, queues)}
     part_rows, _ = tx.queries(lock_parts_query(tx, queues), lock_applications_query(tx, queues))
     parts = [LockedPart(*row) for row in part_rows]

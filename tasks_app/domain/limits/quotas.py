@@ -39,11 +39,13 @@ def counter_statements(
 ) -> tuple[list[Query], Callable[[Sequence[int]], None]]:
     """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
-    Only increments are checked against a limit, so lowering a limit does not affect admitted tasks. The function raises
-    QueueFull, ApplicationFull, RunningLimit or Restart.
+    The ledger runs the statements, and passes their row counts to the function. If a statement has matched no row, the
+    function raises QueueFull, ApplicationFull, RunningLimit or Restart. Only increments are checked against a limit, so
+    lowering a limit does not affect admitted tasks.
 
-    `queues` and `applications` have the deltas by ID. `parts` has this process's parts in the queues, in ID order. They
-    are locked even if their deltas are zero.
+    `queues` and `applications` have the deltas by ID. `parts` has this process's parts in those queues, in ID order. A
+    queue's delta goes to its part if it has one, and otherwise to its own row. A part is written even if its delta is
+    zero, because `fairness/deferred.py` relies on the part's lock.
     """
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
@@ -81,7 +83,11 @@ def counter_statements(
 def _application_row_changes(
     applications: Mapping[str, Sequence[int]], queue_changes: Mapping[str, Counts], parts: Mapping[str, Part]
 ) -> dict[str, Counts]:
-    """Returns the changes to the applications' own rows. What goes into a part counts for its application already."""
+    """Returns the changes to the applications' own rows.
+
+    An application's count is its row plus the parts of its queues. So what is added to a part is left out here, or it
+    would count twice.
+    """
     changes = {application_id: Counts(*applications[application_id]) for application_id in sorted(applications)}
     for queue_id, part in parts.items():
         in_part = queue_changes[queue_id]
@@ -129,14 +135,16 @@ def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
     Both counters rise if a transaction accepts a task and claims it at once. Either limit may then have refused.
     RunningLimit makes the caller repeat the transaction without the claim, which shows whether the task fits.
     """
-    return full() if change.unfinished > 0 and change.running <= 0 else RunningLimit()
+    only_unfinished_rises = change.unfinished > 0 and change.running <= 0
+    return full() if only_unfinished_rises else RunningLimit()
 
 
 @dataclass(frozen=True, slots=True)
 class StartBudget:
     """A token bucket that enforces a start rate. It has room for `starts` starts, and refills evenly over `per_us`.
 
-    `level` is its content at the time `level_at`. To keep that an integer, one start counts as `per_us` units.
+    `level` is its content at the time `level_at`. To keep the level an integer, one start counts as `per_us` units. A
+    full bucket thus has `starts * per_us` units, and each microsecond adds `starts` units.
     """
 
     starts: int
@@ -186,7 +194,8 @@ def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
     """Returns the update that spends `amount` starts of a queue's or an application's start budget.
 
-    `key` is the table's ID column, and `identity` its value. The update matches no row if the budget is too small.
+    `key` is the table's ID column, and `identity` its value. The update matches no row if the budget is too small. It
+    computes `StartBudget.level_now` in SQL, so that concurrent transactions cannot spend the same starts.
     """
     now, period = f"{now_us:d}", "start_rate_per_ms * 1000"
     # The bucket is full after one period at most. Capping the elapsed time there keeps every product within 64 bits.

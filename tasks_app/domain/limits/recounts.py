@@ -17,7 +17,11 @@ from tasks_app.states import LEASED, UNFINISHED
 
 
 def correction_of(tx: Tx, queue_id: str) -> Counts:
-    """Counts a queue's tasks, and returns what must be added to its stored counts to make them right."""
+    """Counts a queue's tasks, and returns what must be added to its stored counts to make them right.
+
+    The stored counts are the queue's row plus its parts. One statement reads them together with the tasks, so that a
+    concurrent commit cannot fall between the two.
+    """
     tasks = f"SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s"
     differences, params = [], []
     for column, states in zip(Counts._fields, (UNFINISHED, LEASED), strict=True):

@@ -1,16 +1,19 @@
 """Enforces resource keys: at most `resource_limit` tasks of a namespace with the same key run concurrently.
 
-A key has that many *permits*, and its column `held` counts those in use. Its READY tasks, the *waiters*, are in lane
-KEYED (visible to claims) or HELD (hidden). In each *group*, which is a queue and a handler, only as many waiters are
-KEYED as the key has free permits. The hidden ones therefore do not slow claims down, and a released permit goes to the
-first task in order. If that task's fairness key blocks it, the first waiters that are not blocked are KEYED too.
+A key has that many permits, and the column `held` of its row counts those in use. A `resource_ref` is that row's ID.
 
-Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
-Rows of other tasks are locked with SKIP LOCKED, which keeps the lock order free of cycles. Maintenance rechecks a key
-if any of its tasks were skipped.
+Thousands of READY tasks may wait for one key, and claims must not step over all those *waiters*. So most waiters are
+*hidden* in the lane HELD, which claims do not read. Only as many as the key has free permits are *opened*, by moving
+them to the lane KEYED. A worker claims only from certain queues and handlers, so that many are opened in each *group*
+of waiters with the same queue and handler. With one free permit and waiters in two queues, for example, the first
+waiter of each queue is opened. When one of the two is claimed, the other is hidden again.
 
-The column `held` and the lane HELD are unrelated to each other, and to the holds of queues. To *open* a waiter is to
-make it KEYED, and to *hide* it is to make it HELD. A `resource_ref` is the primary key of a key's row.
+The ledger collects a transaction's `Changes`, and calls `update_permits`, which counts the permits and moves the
+waiters. Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not
+missed. Waiters are locked with SKIP LOCKED, which keeps the lock order free of cycles. If a waiter that should be
+opened is skipped, the key gets a `recheck_at`, and a sweep calls `recheck`.
+
+The column `held` and the lane HELD are unrelated to each other, and to the holds of queues.
 """
 
 from collections import defaultdict
@@ -52,8 +55,8 @@ class Changes:
 
     def __init__(self) -> None:
         self.held: dict[int, int] = defaultdict(int)  # the change in permits in use, by `resource_ref`
-        # The part of `held` that may exceed the limit. A task that becomes UNKNOWN may still be running, so it gets a
-        # permit even if none is free.
+        # The part of `held` that may exceed the limit. The ledger adds to it when a task becomes UNKNOWN: that task may
+        # still be running, so it gets a permit even if none is free.
         self.forced: dict[int, int] = defaultdict(int)
         self.groups: dict[int, set[Group]] = defaultdict(set)
 
@@ -62,7 +65,8 @@ class Changes:
 
     def note(self, resource_ref: int, *, held: int, group: Group | None) -> None:
         """Records that `held` permits were acquired (released, if negative), and that `group`'s waiters changed."""
-        # Starting a reserved task changes neither, and so need not lock the key. Any entry in `held`, even 0, locks it.
+        # `update_permits` locks every key that has an entry in `self.held`, even 0. So no entry is made if neither the
+        # permits nor the waiters change, as when a reserved task starts.
         if held or group is not None:
             self.held[resource_ref] += held
         if group is not None:
@@ -84,18 +88,27 @@ def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
         if change:
             tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [held, resource_ref])
         free = max(0, limit - held)
-        groups = changes.groups[resource_ref]
-        if change < 0:
-            groups = {*_waiting_groups(tx, resource_ref), *groups}  # a released permit affects all waiting tasks
-        elif change > 0:
-            _hide_excess_waiters(tx, resource_ref, free)
-        if free or change < 0:
-            moved = _open_first_waiters(tx, resource_ref, groups, free)
-            opened += moved.tasks
-            if not moved.is_complete:
-                sql = "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL"
-                tx.execute(sql, [tx.now_us, resource_ref])
+        opened += _update_lanes(tx, resource_ref, changes.groups[resource_ref], held_change=change, free=free)
     return opened
+
+
+def _update_lanes(tx: Tx, resource_ref: int, groups: set[Group], *, held_change: int, free: int) -> list[Opened]:
+    """Opens and hides the waiters of a locked key to match its `free` permits. Returns the tasks that it has opened.
+
+    `groups` are those whose waiters the transaction has changed.
+    """
+    has_released = held_change < 0
+    if has_released:
+        groups = {*_waiting_groups(tx, resource_ref), *groups}  # A released permit affects all waiters.
+    elif held_change > 0:
+        _hide_excess_waiters(tx, resource_ref, free)
+    if not free and not has_released:
+        return []
+    moved = _open_first_waiters(tx, resource_ref, groups, free)
+    if not moved.is_complete:
+        sql = "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL"
+        tx.execute(sql, [tx.now_us, resource_ref])
+    return moved.tasks
 
 
 def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
@@ -209,8 +222,10 @@ def _open_first_waiters(tx: Tx, resource_ref: int, groups: Iterable[Group], free
         group = (queue_id, handler_ref)
         waiters = _first_waiters(tx, resource_ref, group, free)
         first = set(waiters[:free])
-        if len(_allowed_by_fairness_keys(tx, queue_id, waiters[:free])) < len(first):
-            # Some of them cannot start because of their fairness keys, so later ones must be visible too.
+        allowed = _allowed_by_fairness_keys(tx, queue_id, waiters[:free])
+        if len(allowed) < len(first):
+            # A waiter whose fairness key is paused or at its limit would leave the permit unused. So the first waiters
+            # that can start are opened too.
             waiters = _first_waiters(tx, resource_ref, group, free + RESOURCE_WAITERS_SEARCHED_MAX)
             first.update(_allowed_by_fairness_keys(tx, queue_id, waiters)[:free])
         to_hide = [waiter.task_id for waiter in waiters if waiter.lane == Lane.KEYED and waiter not in first]

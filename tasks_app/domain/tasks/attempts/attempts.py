@@ -10,8 +10,6 @@ however late its message arrives. A refused item never affects the others. With 
 locked by another transaction is answered LOCKED, and the caller tries again.
 
 Every operation is safe to repeat, so `run_idempotent_transaction` simply runs it again if a COMMIT gets no reply.
-
-A `StartBatch` has the transaction's locked tasks, and the limits and credentials that its starts must satisfy.
 """
 
 from collections.abc import Iterator, Sequence
@@ -59,6 +57,7 @@ def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
 def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Query] = ()) -> StartBatch:
     """Locks the tasks of the items and of their successors with one statement.
 
+    Returns a `StartBatch`, which has the locked tasks, and the limits and credentials that the starts must satisfy.
     `claim_queries` are sent in the same round trip, for a claim that shares the transaction.
     """
     starts = [item for item in items if isinstance(item, StartItem)]

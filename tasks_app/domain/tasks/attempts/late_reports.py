@@ -32,7 +32,10 @@ class LateReports:
         self._attempts: dict[tuple[str, str], _StoredAttempt] | None = None
 
     def answer(self, item: FinishItem, digest: bytes, row: TaskRow | None) -> Result:
-        """Returns ALREADY if this same report has ended the attempt, and otherwise LOST."""
+        """Returns ALREADY if this same report has ended the attempt. Otherwise records the report, and returns LOST.
+
+        `digest` is the hash of the report, and `row` is the locked task, or None if there is no such task.
+        """
         ledger, ref = self._ledger, item.ref
         if self._attempts is None:  # After an outage every report is late, so one query serves the whole batch.
             self._attempts = self._read_attempts()

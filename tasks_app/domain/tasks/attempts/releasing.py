@@ -46,11 +46,12 @@ def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
     """Returns the changes that delay a task that is claimed and released repeatedly. It keeps its position."""
-    # Every claim raises the fencing token by one. Without attempts and yields, the claims that led to nothing remain.
+    # Every claim raises the fencing token by one, so the token is the number of claims. Those that ended in an attempt
+    # or a yield had a good reason, and do not count.
     unstarted_claims = row.fencing_token - row.attempts - row.yields
     excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
-    # This reuses the growing delay of workflows that restart without progress. That delay is 0 for the first
-    # `IDLE_RESTARTS_FREE` restarts, so adding that number makes it begin with the first excess claim.
+    # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`, and then doubles with each count. It is meant for workflows
+    # that restart without progress. Adding that number makes the delay begin with the first excess claim.
     delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
     if not delay_us:
         return {}

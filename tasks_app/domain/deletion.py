@@ -1,10 +1,9 @@
 """Deletes plans and queues. Their rows stay, because history refers to them (docs/internals/decisions/deleting.md).
 
+A queue can be deleted only if no plan (schedule) submits to it, no task needs it, and no worker serves it.
+
 Both deletions lock the namespace first. So does every change that sets which queue a plan submits to, and so no plan
 can begin to use a queue while it is being deleted.
-
-A plan's `source` is the program that declares it in code, if any. The plan is `removed` once that program no longer
-declares it, which differs from being deleted. `authorize` reads the principal again inside the transaction.
 """
 
 from collections.abc import Iterator
@@ -38,7 +37,7 @@ def delete_plan(principal: Principal, plan_id: str, *, actor: Actor, reason: str
             return
         # The first read took no lock, because a locking `find` raises NotFound for a deleted plan.
         plan, _ = plans.find(caller, plan_id, lock=True)
-        if plan.source is not None and not plan.removed and sources.is_running(tx, plan.namespace_id, plan.source):
+        if _is_declared_by_running_worker(tx, plan):
             message = (
                 "a running worker declares the plan; remove it from the code, or stop the workers and wait a minute"
             )
@@ -46,6 +45,14 @@ def delete_plan(principal: Principal, plan_id: str, *, actor: Actor, reason: str
         plans.mark_deleted(tx, actor, plan, reason=reason)
 
     run_idempotent_transaction(run)
+
+
+def _is_declared_by_running_worker(tx: Tx, plan: Plan) -> bool:
+    """Whether a running worker has the plan in its code, and so would create it again.
+
+    A plan's `source` is the program that declares it, if any. The plan is `removed` once that program no longer does.
+    """
+    return plan.source is not None and not plan.removed and sources.is_running(tx, plan.namespace_id, plan.source)
 
 
 def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: str | None = None) -> Queue:

@@ -1,17 +1,18 @@
-"""Decides which problems are due for an alert, and lets one process send it.
+"""Decides which problems are due for an alert, and lets only one process send it.
 
-A channel is one kind of problem in one namespace, sent to one destination. Its row records what was last sent about
-each problem, and a token bucket that limits its rate: the bucket is full again at `refilled_at`.
+Several servers or workers may notice the same problem. They coordinate through a *channel*: a row for one kind of
+problem in one namespace, and one destination. The row's column `sent` records the last alert about each problem.
 
-A sender claims an alert, sends it and confirms it. Without a confirmation, the claim ends after `CLAIM_SECONDS`, and
-the next one describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones.
+1. A sender calls `claim`, which picks the problems that are due. It stores in the column `claimed` what `sent` will
+   become, and blocks the channel by moving `next_at` ahead. This claim has nothing to do with the claim of a task.
+2. The sender sends the alert.
+3. It calls `confirm`, which copies `claimed` to `sent`, and unblocks the channel.
 
-A *claim* here is the exclusive right to send one alert, not the claim of a task. A problem consists of *items*, such as
-tasks, and has the time at which each arose. The channel's row has these further columns:
+Without a confirmation, the claim ends after `CLAIM_SECONDS`, and the next one describes the problems as they are then.
+So an outage loses no alert and leaves no backlog of stale ones.
 
-`sent` maps each problem's key to its last alert (`_Sent`), as JSON. `claimed` is what `sent` becomes once the claim
-`claim_id` is confirmed. No claim is possible before `next_at`. That column changes with every write, so it also shows
-whether another process has written since the row was read.
+A token bucket limits each channel's rate of alerts. The row stores only the time at which the bucket is full again,
+`refilled_at`, and each alert moves that time ahead.
 """
 
 import hashlib
@@ -54,10 +55,13 @@ class Claim:
 
 
 class _Sent(NamedTuple):
-    """The last alert about a problem: the time of the newest item that it covered, and when it was claimed."""
+    """The last alert about a problem. The columns `sent` and `claimed` have one for each problem's key, as JSON.
 
-    newest_item_at: int = 0  # 0 if no alert has covered any item
-    at: int = 0  # 0 if there was no alert
+    A problem consists of *items*, such as tasks. It is reported again only if it has an item newer than the last alert.
+    """
+
+    newest_item_at: int = 0  # when the newest item that the alert covered arose; 0 if it covered none
+    at: int = 0  # when the alert was claimed; 0 if there was no alert
 
 
 def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | None:
@@ -67,9 +71,7 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
     """
     row, now_us = _row_of(channel), database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
-    # The bucket regains one alert every `refill_seconds` until `refilled_at`. The quotient, which is zero or negative,
-    # subtracts the alerts that it has yet to regain.
-    alerts_left = BUCKET_ALERTS + (now_us - refilled_at) // (channel.refill_seconds * US_PER_SECOND)
+    alerts_left = _alerts_left(channel, us_until_full=refilled_at - now_us)
     if from_datetime(row.next_at) > now_us or alerts_left < 1:
         return None
     began = time.monotonic()
@@ -80,15 +82,26 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
     sent = _still_relevant(row.sent, problems, repeat_before)
     due = [problem for problem in problems if _is_due(problem, sent.get(problem.key, _Sent()), now_us, repeat_before)]
     if not due:
-        pause = PAUSE_RATIO * search_seconds if search_seconds > SLOW_SEARCH_SECONDS else 0
-        if pause or json.dumps(sent) != row.sent:
-            _update(row, pause, sent=json.dumps(sent))
+        _record_empty_search(row, sent, search_seconds)
         return None
     covered = due if len(due) > alerts_left else [_next_problem(row, due)]
     new_claim = Claim(ids.new_id(now_us), covered)
     claimed = json.dumps(sent | {problem.key: _Sent(max(problem.times), now_us) for problem in new_claim.problems})
     is_ours = _update(row, CLAIM_SECONDS, claim_id=new_claim.claim_id, claimed=claimed, refilled_at=refilled_at)
     return new_claim if is_ours else None
+
+
+def _alerts_left(channel: Channel, *, us_until_full: int) -> int:
+    """Returns how many alerts the bucket allows now. It regains one every `refill_seconds` until it is full."""
+    spent = -(-us_until_full // (channel.refill_seconds * US_PER_SECOND))  # rounded up
+    return BUCKET_ALERTS - spent
+
+
+def _record_empty_search(row: AlertChannel, sent: dict[str, _Sent], search_seconds: float) -> None:
+    """Stores `sent` if it has changed. After a slow search, it also blocks the channel, to spare the database."""
+    pause_seconds = PAUSE_RATIO * search_seconds if search_seconds > SLOW_SEARCH_SECONDS else 0
+    if pause_seconds or json.dumps(sent) != row.sent:
+        _update(row, pause_seconds, sent=json.dumps(sent))
 
 
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
@@ -100,7 +113,8 @@ def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
     sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
     for index, problem in enumerate(due):
         claimed_at = _Sent(*claimed.get(problem.key, ())).at
-        if claimed_at > _Sent(*sent.get(problem.key, ())).at:
+        confirmed_at = _Sent(*sent.get(problem.key, ())).at
+        if claimed_at > confirmed_at:
             return due[(index + 1) % len(due)]
     return due[0]
 
@@ -165,7 +179,11 @@ def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> b
 
 
 def _update(row: AlertChannel, wait_seconds: float, **columns: str | int) -> bool:
-    """Writes the columns, and blocks the channel for that long. Returns False if another process wrote first."""
+    """Writes the columns, and blocks the channel for `wait_seconds`. Returns False if another process wrote first.
+
+    Every write changes `next_at`, so comparing it with the value in `row` shows whether the row is still as it was
+    read.
+    """
 
     def write(tx: Tx) -> int:
         unchanged = AlertChannel.objects.filter(pk=row.pk, next_at=row.next_at, refilled_at=row.refilled_at)

@@ -1,11 +1,10 @@
-"""Finds and describes the problems that alerts report.
+"""Finds the problems that alerts report, and writes the text of an alert.
 
-An incident is a group of tasks whose outcomes became unknown for the same cause. Such a task *needs a person* unless
-workers are still being asked about its outcome. A sequence is *halted* while its head is a dead letter. A problem's
-*items* are the tasks, sequences or queues that it counts. A `queue_scope` has the IDs of the queues that the caller may
-see, or is None for all.
+There is one search for each kind of problem: incidents, dead letters and stalled queues. Each returns `Problem`s, from
+which `channels.py` picks those that are due. `summarize` then turns them into a subject, a text and a link.
 
-A description has only names, counts and times. Payloads, results and errors may contain secrets.
+A search that is made for a worker gets the worker's `queue_scope`: the IDs of the queues that it may see, or None for
+all. A description has only names, counts and times, because payloads, results and errors may contain secrets.
 """
 
 from collections import Counter
@@ -56,7 +55,7 @@ class Problem:
     """Something to alert about. `key` identifies it from one search to the next, and `facts` become the text."""
 
     key: str
-    count: int
+    count: int  # of its items, which are tasks, sequences or queues
     facts: Mapping[str, str]
     path: str  # of its page in the admin site
     times: Collection[int]  # when its items arose; only a newer item causes another alert
@@ -99,6 +98,7 @@ def link_to(path: str) -> str:
 
 
 def all_incidents(namespace_id: str) -> list[Problem]:
+    """Returns a problem for each incident, which is a group of tasks that became UNKNOWN for the same cause."""
     return [
         _incident_problem(incident, [task.since for task in incident.tasks])
         for incident in open_incidents([namespace_id])
@@ -106,6 +106,10 @@ def all_incidents(namespace_id: str) -> list[Problem]:
 
 
 def incidents_needing_person(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
+    """Like `all_incidents`, but counts only the tasks that a person must reconcile.
+
+    While an inquiry is asking workers about a task's outcome, the task may still resolve itself, and needs no person.
+    """
     found = []
     for incident in open_incidents([namespace_id]):
         visible = [task for task in incident.tasks if queue_scope is None or task.queue_id in queue_scope]
@@ -127,7 +131,8 @@ def _incident_problem(incident: Incident, times: Collection[int], *, resolving: 
         facts["reported by the worker"] = _listed(losses)
     if resolving:
         facts["other tasks that may resolve themselves"] = str(resolving)
-    # The leases of a lost worker expire at different times, but all within one lease period.
+    # If more tasks may join the problem, the alert waits for them. One lease period is enough for a lost worker, whose
+    # leases expire at different times.
     lease_us, gather_us = settings.ORBIT.lease_ms * US_PER_MS, GATHER_SECONDS * US_PER_SECOND
     if resolving or _worker_has_more_attempts(incident, lease_us):
         gather_us += lease_us
@@ -150,7 +155,8 @@ def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
 def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
     """Returns the namespace's dead letters as at most two problems.
 
-    Those that halt a sequence are a separate problem, so that a recent alert about others does not delay it.
+    A dead letter at the head of a sequence *halts* the sequence. Such dead letters are a problem of their own, so that
+    a recent alert about ordinary dead letters does not delay the alert about them.
     """
     tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
     dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")

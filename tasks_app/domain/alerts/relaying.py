@@ -1,9 +1,11 @@
 """Hands alerts to a tenant's workers, which send them with their own mail settings.
 
-A worker *claims* an alert, which keeps others from sending it for a while, and *confirms* it once it is sent. A
-*channel* records what was sent about one kind of problem. A *refusal* is a call from the project's outbox that the
-server has refused. Only the worker can read those, so it reports their time and writes the text itself. An *incident*
-is a group of tasks whose outcomes became unknown for the same cause.
+A worker calls `claim`, which returns an alert that is due and keeps other workers from sending it for a while. After
+sending the alert, the worker calls `confirm`. `channels.py` keeps the record of both.
+
+The server finds and describes incidents (groups of UNKNOWN tasks) and dead letters itself. It cannot do that for
+*refusals*, the outbox entries that it has refused, because those are in the project's database. For them, the worker
+passes the time of the latest refusal and writes the text, and the server only decides whether an alert is due.
 """
 
 from functools import partial
@@ -22,7 +24,8 @@ def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, 
     """Returns the claim's id and the alert, if one is due. `latest_at` is the time of the worker's latest refusal."""
     if kind not in KINDS:
         raise InvalidArgument.field("kind", f"must be one of {', '.join(KINDS)}")
-    if (latest_at is not None) != (kind == Kind.REFUSALS):
+    has_time, needs_time = latest_at is not None, kind == Kind.REFUSALS
+    if has_time != needs_time:
         raise InvalidArgument.field("latest_at", "must be given if kind is REFUSALS, and only then")
     if latest_at is not None:
         return _claim_refusals(principal, latest_at)

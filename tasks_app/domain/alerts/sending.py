@@ -1,8 +1,10 @@
-"""The periodic job that logs incidents and sends the server's alerts.
+"""The periodic job that logs incidents (groups of UNKNOWN tasks) and sends the server's alerts.
 
-A *channel* records which alerts of one kind and namespace were sent to one destination. `channels.claim` reserves the
-next due alert for this process, or returns None. Unless `channels.confirm` follows, the alert is retried later. The
-*backlog* is the dead letters and stalled queues, which are searched for less often than incidents.
+Each step lists the searches that are worth making, one for each namespace and kind of problem. It looks for incidents
+every time, and for the *backlog* of dead letters and stalled queues only once a minute.
+
+It then sends what is due to each destination. Every server runs this job, so an alert is first reserved with
+`channels.claim`. Unless `channels.confirm` follows, the alert is retried later.
 """
 
 import math

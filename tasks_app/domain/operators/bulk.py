@@ -1,23 +1,20 @@
 """Applies one action to a fixed selection of tasks, in batches, with a result for each task.
 
-A selection is confirmed with a key, so that submitting the form twice creates one operation and one audit entry. Nodes
-then run it (`bulk_runner.py`). Each replay has its own key, and the other actions are idempotent, so nothing is done
-twice if a run crashes before storing a result. A task whose revision has changed since it was selected is skipped,
-except by a cancellation.
+An operator can select more tasks than one request could handle, so the work runs in the background:
 
-A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
-part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
+1. `confirm` stores the selection. The form has a key, so submitting it twice creates one operation and one audit entry.
+2. A periodic job (`bulk_runner.py`) calls `run` again and again, each time for a short *step*. `run` applies the action
+   to the tasks that have no result yet, and stores their results batch by batch.
+3. The admin site reads `get` and `results_of`, and can `stop` and `resume` the operation.
 
-Nodes run an operation in short *steps*, and `is_over()` says that the current step's time is used up. The first part
-has the time of the next step in its column `verb.step_column`. It is NULL once the operation is stopped or complete.
+Each replay has its own idempotency key, and the other actions are idempotent, so nothing is done twice if a step
+crashes before storing a result. A task whose revision has changed since it was selected is skipped, except by a
+cancellation.
 
-Servers before 1.8.0 do not know the action RUN_NOW, so it is hidden from them. They list only operations whose key has
-no number, so its first part has a number too. They run operations by `run_at`, so its step column is `step_at`.
-
-The end of one task can let another start, which may be selected too. A cancellation therefore passes over the selection
-twice. The first pass defers the tasks whose end would let another start, and the second handles all that remain.
-
-`operator_of(namespace_id)` is a principal with full access. It is used once the operator's permission has been checked.
+A large selection is stored in several rows, called *parts*, so that storing a batch never rewrites all results. The
+parts' keys are `key`, `key:0001`, `key:0002` and so on. The first part gives the operation its ID. It also has the time
+of the next step, in the column that `verb.step_column` names. That time is NULL once the operation is stopped or
+complete.
 """
 
 import json
@@ -64,7 +61,7 @@ SELECTED_MAX: Final = 100_000
 PART_MAX: Final = 5000  # tasks in one part
 BATCH_MAX: Final = 50  # results are stored after at most this many tasks
 PART_SEPARATOR: Final = ":"
-FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"
+FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"  # only for RUN_NOW; see `_create_parts`
 RIGHTS: Final = {
     BulkVerb.REPLAY: Right.REPLAY_MANY,
     BulkVerb.DISMISS: Right.DISMISS_MANY,
@@ -118,6 +115,7 @@ class Progress:
 
     @property
     def next_step_at(self) -> datetime | None:
+        """The time of the next step. It is in `step_at` for RUN_NOW, and in `run_at` for the other verbs."""
         at: datetime | None = self.operation.run_at or self.operation.step_at
         return at
 
@@ -161,6 +159,7 @@ def confirm(
     _require_own(operator, namespaces.values())
     reason = clean_reason(reason)
     options = {"priority": priority, "children": children, "decision": decision}
+    # A repeated request must have the same values in these columns.
     asked = {"verb": verb, "actor": operator.name, "reason": reason, **options}
     ordered = list(seen)
     if verb is BulkVerb.REPLAY:
@@ -189,7 +188,7 @@ def confirm(
 
 
 def _operator_columns(operator: Operator) -> dict[str, str | None]:
-    """The columns from which a node works out the operator's permissions."""
+    """Returns the columns from which `bulk_runner.py` works out the operator's permissions before each step."""
     application_id = None
     if operator.project_role and operator.application_ids:
         application_id = min(operator.application_ids)  # A project's user has exactly one.
@@ -197,7 +196,11 @@ def _operator_columns(operator: Operator) -> dict[str, str | None]:
 
 
 def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
-    """Stores the selection in rows of up to `PART_MAX` tasks, and returns the ID of the first."""
+    """Stores the selection in rows of up to `PART_MAX` tasks, and returns the ID of the first.
+
+    Servers before 1.8.0 do not know the action RUN_NOW, and must not see such an operation. They list only the rows
+    whose key has no number, so for RUN_NOW the first part is numbered too.
+    """
     now, part_ids = to_datetime(tx.now_us), []
     for number, start in enumerate(range(0, len(items), PART_MAX)):
         selection = items[start : start + PART_MAX]
@@ -283,6 +286,7 @@ def results_of(
     """Returns results by task ID, in the order of the selection. A task that has not been tried has None."""
     page: list[tuple[str, Result | None]] = []
     for part in progress.parts:
+        # `offset` counts from the start of the current part. A part that lies outside the page is not loaded.
         size = part.refused if only_refused else part.selected
         if offset < size and len(page) < limit:
             results = {task_id: Result(*result) for task_id, result in json.loads(part.results).items()}
@@ -297,24 +301,32 @@ def results_of(
 def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Progress:
     """Applies the action to the remaining tasks, in order, until `is_over`. Raises the same errors as `get`.
 
-    A rejection is stored as the result of its task. If the database is unavailable, the run stops, and the next run
-    tries that task again.
+    `is_over()` says that the step's time is used up. A rejection is stored as the result of its task. If the database
+    is unavailable, the run stops, and the next run tries that task again.
     """
     progress = get(operator, bulk_id)
-    if progress.operation.verb == BulkVerb.CANCEL and not _make_first_pass(progress, operator.actor, is_over):
-        return progress_of(progress.operation.form_key)
-    for part, namespace_id, items in _remaining_batches(progress_of(progress.operation.form_key)):
-        apply = {BulkVerb.CANCEL: _cancel, BulkVerb.RUN_NOW: _run_now}.get(BulkVerb(part.verb), _apply_one_by_one)
-        results, descendants = apply(part, operator_of(namespace_id), items, operator.actor, is_over)
+    form_key = progress.operation.form_key
+    if progress.operation.verb == BulkVerb.CANCEL:
+        is_first_pass_complete = _make_first_pass(progress, operator.actor, is_over)
+        if not is_first_pass_complete:
+            return progress_of(form_key)
+    for part, namespace_id, items in _remaining_batches(progress_of(form_key)):
+        # `get` has checked the operator's permission, so the action runs with full access to the namespace.
+        results, descendants = _apply_to_batch(part, operator_of(namespace_id), items, operator.actor, is_over)
         if results or descendants:
             _store(part.bulk_id, results, descendants)
         if len(results) < len(items):  # The time is up, or the database is unavailable.
             break
-    return progress_of(progress.operation.form_key)
+    return progress_of(form_key)
 
 
 def _make_first_pass(progress: Progress, actor: Actor, is_over: Callable[[], bool]) -> bool:
-    """Continues the first pass of a cancel, and returns whether it is complete. Deferred tasks get no result yet."""
+    """Continues the first pass of a cancellation, and returns whether that pass is complete.
+
+    Canceling one task can let another start, such as the next task of a sequence. That other task may be selected too,
+    and must not start. So the first pass leaves out the tasks whose end would let another start. They get no result
+    yet, and `run` cancels them afterwards, as the second pass.
+    """
     for part in progress.parts:
         if part.first_pass == part.selected:
             continue
@@ -354,10 +366,25 @@ def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, list[_Item]]]:
             yield namespace_id, own[start : start + BATCH_MAX]
 
 
-def _apply_one_by_one(
+def _apply_to_batch(
     part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
 ) -> tuple[dict[str, Result], int]:
-    """Dismisses, resolves or replays the tasks. Returns their results and, to match `_cancel`, 0 descendants."""
+    """Applies the part's action. Returns the results by task ID, and the number of descendants that were canceled.
+
+    Tasks that were not tried, because the time is up or the database is unavailable, have no result.
+    """
+    if part.verb == BulkVerb.CANCEL:
+        done = _cancel_batch(part, principal, items, actor, is_over, is_final=True)
+        return _results_of_cancel(done), done.descendants
+    if part.verb == BulkVerb.RUN_NOW:
+        return _run_now(part, principal, items, actor, is_over), 0
+    return _apply_one_by_one(part, principal, items, actor, is_over), 0
+
+
+def _apply_one_by_one(
+    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
+) -> dict[str, Result]:
+    """Dismisses, resolves or replays the tasks, and returns their results."""
     results: dict[str, Result] = {}
     for task_id, _, revision in items:
         if is_over():
@@ -389,15 +416,7 @@ def _apply_one_by_one(
             results[task_id] = Result(False, NOT_AS_SELECTED if part.verb == BulkVerb.RESOLVE else CHANGED)
         except OrbitError as error:
             results[task_id] = Result(False, error.message)
-    return results, 0
-
-
-def _cancel(
-    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> tuple[dict[str, Result], int]:
-    """Returns the results, and the number of canceled descendants."""
-    done = _cancel_batch(part, principal, items, actor, is_over, is_final=True)
-    return _results_of_cancel(done), done.descendants
+    return results
 
 
 def _cancel_batch(
@@ -432,20 +451,24 @@ def _results_of_cancel(done: Cancellations) -> dict[str, Result]:
 
 def _run_now(
     part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> tuple[dict[str, Result], int]:
+) -> dict[str, Result]:
     if is_over():
-        return {}, 0
+        return {}
     revisions = {item.task_id: item.revision for item in items}
     try:
         refusals = run_now.run_many_now(principal, revisions, reason=part.reason, actor=actor)
     except (Unavailable, *UNAVAILABLE_ERRORS):
-        return {}, 0
+        return {}
     # Each task has the reason why it was refused, or None if it was not.
-    return {task_id: Result(refusal is None, refusal or "") for task_id, refusal in refusals.items()}, 0
+    return {task_id: Result(refusal is None, refusal or "") for task_id, refusal in refusals.items()}
 
 
 def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pass: int = 0) -> None:
-    """Adds results. The first result of a task is kept, so that two concurrent runs agree."""
+    """Adds a batch's results to a part. The first result of a task is kept, so that two concurrent runs agree.
+
+    `descendants` is the number that the batch has canceled, and `first_pass` the position that a first pass has
+    reached.
+    """
 
     def run(tx: Tx) -> None:
         row = BulkOperation.objects.filter(pk=part_id)

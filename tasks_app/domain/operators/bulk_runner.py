@@ -5,7 +5,8 @@ An operation's *step column* has the time of its next step, and is NULL once it 
 uses `step_at`.
 
 A server leases an operation for one step by moving that time ahead. If the server dies, another continues when the
-lease ends. Every later write is conditional on that value, so a step never undoes a stop or another server's lease.
+lease ends. At the end of its step, the server updates the row only if the column still has the time that it set. So a
+step never undoes a stop or another server's lease.
 """
 
 import time
@@ -33,7 +34,7 @@ def step() -> bool:
     first = running.values_list("bulk_id", "verb", "run_by", "run_role", "run_application_id").first()
     if first is None:
         return False
-    bulk_id, verb, user_name, role, application_id = (value or "" for value in first)
+    bulk_id, verb, user_name, role, application_id = (value or "" for value in first)  # NULL becomes "".
     column = BulkVerb(verb).step_column
     leased_rows = run_transaction(lambda tx: _lease(tx, bulk_id, user_name, column))
     if leased_rows is None:
@@ -48,6 +49,7 @@ def step() -> bool:
         return True
     # A step ends early with tasks left only if the database is unavailable. The caller should then pause.
     was_interrupted = remaining > 0 and time.monotonic() < until
+    # End the lease. If tasks remain, the next step is due now, behind the operations that have waited longer.
     run_idempotent_transaction(lambda tx: leased_rows.update(**{column: tx.now_us if remaining else None}))
     return not was_interrupted
 

@@ -61,7 +61,7 @@ def add_queue(operator: Operator, namespace: Namespace, settings: QueueSettings)
 
 
 def change_namespace_limits(operator: Operator, namespace: Namespace, changes: Mapping[str, int | None]) -> None:
-    """Raises PermissionDenied, NotFound for another tenant's namespace, and InvalidArgument."""
+    """Changes the limits. Raises PermissionDenied, NotFound for another tenant's namespace, and InvalidArgument."""
     allowed(operator, Right.SET_APPLICATION_QUOTAS, namespace)
     _require_unrestricted(operator, Right.SET_APPLICATION_QUOTAS)
     applications.set_namespace_limits(namespace.pk, changes, actor=operator.actor)

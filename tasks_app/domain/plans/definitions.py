@@ -1,4 +1,4 @@
-"""Parses and validates the definition of a plan.
+"""Parses and validates the definition of a plan: its schedule, its rules and the task that it submits.
 
 As with submissions, `read_definition` checks the structure (fields and JSON types), and `check_definition` checks the
 values.
@@ -48,9 +48,13 @@ class PlanDefinition:
 
     def timing(self) -> Timing:
         """Returns the schedule and rules of a valid definition. Raises BadSchedule or ValueError."""
-        is_cron = self.interval_ms is None
+        schedule: Schedule
+        if self.interval_ms is None:
+            schedule = Cron(self.cron or "", self.timezone or "")
+        else:
+            schedule = Interval(self.interval_ms)
         return Timing(
-            schedule=Cron(self.cron or "", self.timezone or "") if is_cron else Interval(self.interval_ms or 0),
+            schedule=schedule,
             misfire=Misfire(self.misfire),
             overlap=Overlap(self.overlap),
             catch_up_limit=CATCH_UP_LIMIT_DEFAULT if self.catch_up_limit is None else self.catch_up_limit,
@@ -91,9 +95,11 @@ def check_definition(definition: PlanDefinition, policy: Policy) -> None:
             faults.add(name, f"must be one of {', '.join(choices)}", allowed=choices)
     # `catch_up_limit` has no effect unless `misfire` is CATCH_UP. It is accepted anyway, because callers send defaults.
     faults.range("catch_up_limit", definition.catch_up_limit, 1, CATCH_UP_LIMIT_MAX)
-    # `semantic_fault` checks the task's values, and `time_fault` its delay and expiry. Those are relative in a plan, so
-    # any instant, here 0, can stand for the time of acceptance.
-    if fault := faults.refusal() or semantic_fault(definition.task, policy) or time_fault(definition.task, 0):
+    # `semantic_fault` checks the task's values, and `time_fault` its delay and expiry. In a plan, those two count from
+    # the task's acceptance, so it does not matter when that is.
+    accepted_at = 0
+    fault = faults.refusal() or semantic_fault(definition.task, policy) or time_fault(definition.task, accepted_at)
+    if fault:
         raise fault
 
 

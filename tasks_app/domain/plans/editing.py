@@ -1,8 +1,10 @@
-"""Replaces the definition of a plan in one step, for the admin site's form or by the plan's name.
+"""Replaces the definition of a plan (a schedule) in one step, for the admin site's form or by the plan's name.
 
-A *plan* is a schedule, and it *fires* by submitting a task. Its `source` is the program that declares it in code, or
-None if it was set at run time. The plan is `removed` once that program no longer declares it. `plans.find` returns a
-plan with its active definition, which is None if it cannot be parsed.
+Only a plan that was set at run time can be edited. If a program declares the plan in code, that program is the plan's
+`source`, and its workers would undo the edit. Once the program no longer declares it, the plan is marked `removed`, and
+`set_by_name` can take it over.
+
+Before an edit, the fire times that are already due submit their tasks, so that they still use the old definition.
 """
 
 from tasks_app.databases.transactions import Tx, run_transaction
@@ -97,9 +99,10 @@ def _fire_due(principal: Principal, plan_id: str) -> None:
 def replace_definition(
     tx: Tx, actor: Actor, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition
 ) -> None:
-    """Activates the definition on a locked plan, unless it is active already. `before` is the active one.
+    """Activates the definition on a locked plan, unless it is active already.
 
-    A plan that its source has removed starts again, and no longer belongs to that source.
+    `before` is the active definition, or None if it cannot be parsed. A plan that its source has removed starts
+    again, and no longer belongs to that source.
     """
     if plan.removed or before is None or before.raw != definition.raw:
         # `switch_definition` stores the version and returns the plan's new columns. `write` saves and audits them.

@@ -1,13 +1,17 @@
-"""Submits the tasks of plans, on schedule (on every node) or on request.
+"""Submits the tasks of plans (schedules), when they are due or on request. Each such submission is a *firing*.
 
-A firing is a submission through `accept` with the identity `plan.fire` / `{plan_id}:{fire instant in UTC}`, so only one
-task is created even if several nodes fire. The accepting transaction locks the plan and checks that the fire time is
-still due. Nothing fires if the plan was paused, switched to another version or advanced by another node. Refused,
-skipped and missed firings are recorded under the same lock, together with the next fire time.
+Every server calls `fire_due` periodically. For each due plan, `_fire` works out the fire times that have passed,
+submits a task for each, and stores the next fire time. `trigger` fires a plan on request.
 
-A fire time is *missed* if it is late and the plan's misfire rule drops it. It is *skipped* if an earlier task is
-unfinished and the overlap rule or a unique key forbids another. It is *refused* if the submission fails. A `Due` has
-the times to `fire`, the `missed` ones, and the `next_fire_at` to store afterwards.
+Several servers may fire the same plan at once, so a firing has the idempotency key `{plan_id}:{fire time in UTC}`, and
+only one task is created. The transaction that accepts the task also locks the plan, and checks that the fire time is
+still due. It is not if the plan was paused, switched to another version or advanced by another server.
+
+A fire time that creates no task is recorded under the same lock, together with the next fire time. It is:
+
+- *missed* if it is late, and the plan's misfire rule drops it;
+- *skipped* if an earlier task is unfinished, and the overlap rule or a unique key forbids another;
+- *refused* if the submission fails.
 """
 
 import hashlib
@@ -79,9 +83,9 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     Returns the number of plans fired: at most `limit`, and fewer if firing is slow. If it is not 0, call again
     immediately.
 
-    While an application floods this server with requests, its frequent plans (more than once a minute) are throttled.
-    Such a plan fires only if it is the application's most overdue one. Even then it is left out of the returned count,
-    so that the caller does not call again at once for its sake.
+    `load` says which applications are flooding this server with requests. If such an application has plans that fire
+    more than once a minute, they are *throttled*. A throttled plan fires only if it is the application's most overdue
+    plan. Even then it is not counted, so that it does not make the caller call again at once.
 
     A failing plan does not block the others: it is logged, not counted, and retried, with a delay after repeated
     failures.
@@ -89,7 +93,7 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     fired = 0
     end = time.monotonic() + TURN_SECONDS
     flooding = load.flooding  # the IDs of the applications that flood this server
-    excluded = _failing.skipped()
+    excluded = _failing.skipped()  # the plans to leave out: those that keep failing, and those tried in this call
     stuck: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired < limit:
         now, rows = _next_due(excluded, limit - fired, load)
@@ -141,7 +145,10 @@ def fire_plan(plan_id: str) -> None:
 
 
 def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, fencing_token: int) -> None:
-    """Fires what was due at `until`, as tasks with this fencing token. Raises Unavailable."""
+    """Fires the times that were due by `until`, for a recovery from a backup. Raises Unavailable.
+
+    The tasks get `fencing_token`, which marks them as tasks that may have run before the restore.
+    """
     overdue = Plan.objects.filter(pk=plan.pk, active_version=plan.active_version, next_fire_at__lte=until)
     while (next_fire_at := overdue.values_list("next_fire_at", flat=True).first()) is not None:
         times = from_datetime(plan.activated_at), from_datetime(next_fire_at)
@@ -156,7 +163,11 @@ def _is_frequent(definition: str) -> bool:
 
 
 def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
-    """Returns (now, rows) for due plans not in `excluded`: each application's first, then its second, and so on."""
+    """Returns the current time, and a row for each of up to `limit` due plans that are not `excluded`.
+
+    A row begins with the plan's rank within its application, which is 1 for the most overdue plan. The rows are sorted
+    by rank, so every application's first plan comes before any application's second.
+    """
     exclusion = f" AND p.plan_id NOT IN ({dialect.placeholders(excluded)})" if excluded else ""
     with reading() as tx:
         if not tx.has_due("orbit_plan", "next_fire_at"):
@@ -176,7 +187,8 @@ def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, S
 
     def firing_order(row: tuple[Any, ...]) -> tuple[int, bool, float]:
         rank, application_id, *_ = row
-        # Nodes that took the applications in the same order would wait for each other at every plan.
+        # Within a rank, flooding applications come last, and the order is otherwise random. Servers that took the
+        # applications in the same order would wait for each other at every plan.
         return rank, application_id in load.flooding, random.random()  # noqa: S311
 
     return now, sorted(rows, key=firing_order)
@@ -192,18 +204,23 @@ class _NotFired:
 
 
 def _fire(plan: _DuePlan, *, seconds: float) -> None:
-    """Fires the plan's due times. After `seconds`, times that can be caught up later are left for the next turn."""
+    """Submits a task for each of the plan's due times, and stores the next fire time.
+
+    Usually one time is due, and the task's transaction also stores the next fire time. Otherwise each task gets its own
+    transaction, and a last one advances the plan. After `seconds`, the times that can be caught up later are left for
+    the plan's next turn.
+    """
     with reading() as tx:
         if tx.row("SELECT next_fire_at FROM orbit_plan WHERE plan_id = %s", [plan.plan_id]) != (plan.next_fire_at,):
             return  # another node has fired it; detecting that under the lock would cost two transactions
     timing = plan.definition.timing()
     found = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
-    # The misfire rule CATCH_UP fires the newest `catch_up_limit` times even if they are late. So that many times, at
-    # the end of `found.fire`, can be left for a later turn.
+    # A time that is left for later becomes late, and most misfire rules would then drop it. Only CATCH_UP still fires
+    # the newest `catch_up_limit` times, so that many times at the end of `found.fire` can wait.
     deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
-    is_only_one = len(found.fire) == 1 and not found.missed  # the usual case, for which one commit is enough
+    is_only_one = len(found.fire) == 1 and not found.missed
     not_fired: list[_NotFired] = []
     try:
         for number, at in enumerate(found.fire):
@@ -223,10 +240,10 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
-    """Submits one firing and, in the same transaction, sets the next fire time from `then`.
+    """Submits the task for the fire time `at`. If `then` is given, the same transaction stores `then.next_fire_at`.
 
-    If `then` is None, the next fire time stays. Returns the new task, `_NotFired` if the firing was skipped or refused,
-    or None if the task already existed. Raises _Superseded, or Unavailable if the outcome is unknown.
+    Returns the new task, `_NotFired` if the firing was skipped or refused, or None if the task already existed. Raises
+    _Superseded, or Unavailable if the outcome is unknown.
     """
     request = plan.definition.task
     submission = Submission(
@@ -260,7 +277,8 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
 def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | None) -> None:
     """Records a firing in the transaction that accepts its task. Raises _Superseded or _Overlapping."""
     version, next_fire_at = _lock(tx, plan.plan_id)
-    if version != plan.version or next_fire_at is None or next_fire_at > at:
+    is_still_due = next_fire_at is not None and next_fire_at <= at  # A paused plan has no next fire time.
+    if version != plan.version or not is_still_due:
         raise _Superseded
     if plan.definition.overlap == Overlap.SKIP and unfinished_task(tx, plan.plan_id) is not None:
         raise _Overlapping

@@ -1,13 +1,15 @@
-"""Moves the schedules that were set at run time to their task's current name and queue.
+"""Moves the plans (schedules) that were set at run time to their task's current name and queue.
 
-A schedule is stored as a *plan*. A plan's `source` is the program that declares it in code, and `removed` means that
-the program no longer does. A plan that was set at run time has no source, and is named `<handler>:<schedule>`. When it
-moves, it keeps its id, its pause and its fire times.
+A deploy may rename a task or change its queue. The plans that are declared in code change with the deploy, but a plan
+that was set at run time would keep submitting to the old name or queue. So `syncing.py` calls `follow_tasks` whenever a
+worker declares its tasks.
 
-`syncing.py` calls this when a worker declares its tasks, because a deploy may have renamed one or changed its queue.
+A plan that was set at run time has no `source`, and is named `<handler>:<schedule>`. If `shop.send` is renamed to
+`mail.send`, for example, the plan `shop.send:daily` becomes `mail.send:daily`. It keeps its ID, its pause and its fire
+times.
 
-A `History` maps each name that a task has had to its `Past`: `past.handler` is the task's current name, and
-`past.queues` are the queues that it has been declared with, including the current one.
+The changes are known from a `History`, which maps each name that a task has had to a `Past`. `past.handler` is the
+task's current name, and `past.queues` are the queues that it has been declared with, including the current one.
 """
 
 import json
@@ -36,7 +38,12 @@ def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[Declar
 
     Returns the names of the plans that have changed. The caller holds the lock on the namespace's row.
     """
-    changed = {name: past for name, past in history.items() if past.handler != name or len(past.queues) > 1}
+    changed = {}
+    for name, past in history.items():
+        is_former_name = past.handler != name
+        has_former_queues = len(past.queues) > 1
+        if is_former_name or has_former_queues:
+            changed[name] = past
     if not changed:
         return []
     outdated = _outdated(caller, {task.handler: task.queue for task in tasks}, changed)
@@ -49,14 +56,14 @@ def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[Declar
 def _outdated(
     caller: Principal, queue_of: Mapping[str, str | None], changed: History
 ) -> Iterator[tuple[str, str, PlanDefinition]]:
-    """Yields the id, the new name and the new definition of each plan that must move."""
-    queue_ids = {}  # by name and by ID, because a task may declare either
-    for queue_name, queue_id in queues_by_name(caller.namespace_id).items():
-        if caller.in_scope(queue_id):
-            queue_ids[queue_name] = queue_ids[queue_id] = queue_id
+    """Yields the ID, the new name and the new definition of each plan that must move.
+
+    `queue_of` has each task's declared queue, by the task's current name. `changed` has the task names to check.
+    """
+    queue_ids = _usable_queue_ids(caller)
     own = Plan.objects.filter(namespace_id=caller.namespace_id, source=None, deleted_at=None)
     active = own.filter(version_set__version=F("active_version")).annotate(text=F("version_set__definition"))
-    # The first segments of the plans' names, to skip tasks that have no plan without a query for each.
+    # Most tasks have no plan. The first segments of the plans' names show that without a query for each task.
     prefixes = {name.partition(":")[0] for name in own.values_list("name", flat=True)}
     for name, past in changed.items():
         if name.partition(":")[0] not in prefixes:
@@ -76,22 +83,35 @@ def _outdated(
                 continue
             queue_id = new_queues.get(before.task.queue_id, before.task.queue_id)
             is_current = (past.handler, queue_id) == (name, before.task.queue_id)
-            if not is_current and plan_name.startswith(f"{name}:"):  # On SQLite, the query ignores case.
-                yield plan_id, past.handler + plan_name.removeprefix(name), _redirected(before, past.handler, queue_id)
+            # The prefix is checked again, because on SQLite the query ignores case.
+            if not is_current and plan_name.startswith(f"{name}:"):
+                new_name = past.handler + plan_name.removeprefix(name)
+                yield plan_id, new_name, _redirected(before, past.handler, queue_id)
+
+
+def _usable_queue_ids(caller: Principal) -> dict[str, str]:
+    """Returns the IDs of the queues in the caller's scope, by name and by ID, because a task may declare either."""
+    queue_ids = {}
+    for queue_name, queue_id in queues_by_name(caller.namespace_id).items():
+        if caller.in_scope(queue_id):
+            queue_ids[queue_name] = queue_ids[queue_id] = queue_id
+    return queue_ids
 
 
 def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, definition: PlanDefinition) -> str:
     """Gives the plan its new name and definition, and returns the name that it has then.
 
-    If a plan with that name already runs the same task, the two are merged into that one. A plan that cannot have the
-    new name keeps its own, and still submits the right task.
+    Another plan, the *namesake*, may have the new name already. If the namesake runs the same task, this plan is merged
+    into it and deleted. Otherwise, or if the new name is too long, this plan keeps its old name, and gets only the new
+    definition.
     """
     plan, before = plans.find(caller, plan_id, lock=True)
     others = Plan.objects.filter(namespace_id=caller.namespace_id).exclude(pk=plan_id)
     namesake = others.select_for_update().filter(name=name).first()
     namesake_definition = None if namesake is None else _replaceable_definition(caller, namesake, definition)
     if namesake is not None and namesake_definition is not None:
-        # If this plan is the newer one, old code has set it again during the deploy, so its definition wins.
+        # The definition that was set last wins. This plan is the newer one if old code has set it again during the
+        # deploy. A removed namesake is no longer in use, and always loses.
         if namesake.removed or plan.updated_at > namesake.updated_at:
             editing.replace_definition(tx, actor, namesake, namesake_definition, definition)
         plans.mark_deleted(tx, actor, plan, reason=f"replaced by {name}")
@@ -111,7 +131,8 @@ def _replaceable_definition(caller: Principal, plan: Plan, definition: PlanDefin
     The caller may not if the plan is declared in code, or its queue is outside the caller's scope.
     """
     active = plans.active_definition(plan)
-    if active is None or (plan.source is not None and not plan.removed):
+    is_declared_in_code = plan.source is not None and not plan.removed
+    if active is None or is_declared_in_code:
         return None
     if active.task.handler == definition.task.handler and caller.in_scope(active.task.queue_id):
         return active

@@ -1,12 +1,14 @@
 """Creates plans, adds versions, activates, pauses and reads them. `firing.py` submits their tasks.
 
-A plan is a schedule, and each of its versions has one definition. A plan's *source* is the program that declares it in
-code, if any. The plan is `removed` once its source no longer declares it.
+A *plan* is a schedule. Its definition, which says when to submit which task, is stored as a version that never changes.
+To change a plan is to add a version and activate it. Everything that decides whether and what a plan fires locks the
+plan's row.
 
-A version never changes. Everything that decides whether and what a plan fires locks the plan's row.
+A plan is either set at run time or declared in a program's code. That program is then the plan's `source`, and its
+workers keep the plan up to date with *syncs* (`syncing.py`). Once the source no longer declares the plan, the plan is
+marked `removed`, and stops firing.
 
-A *sync* is the request in which a worker declares its source's plans. `authorize` reads the principal again inside the
-transaction. A principal's `queue_scope` has the queues that it may use, or is None for all.
+A credential may be restricted to some queues, its `queue_scope`. It then sees only the plans that submit to them.
 """
 
 import contextlib
@@ -180,7 +182,8 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
 def switch_definition(tx: Tx, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition) -> dict[str, Any]:
     """Stores the definition as a version of a locked plan, and returns the changes that activate it, for `write`.
 
-    A definition that the plan had before gets no second version. An unchanged schedule keeps its fire times.
+    `before` is the active definition, or None if it cannot be parsed. If the plan has had the new definition earlier,
+    that version is reused. If the schedule stays the same, the plan keeps its fire times.
     """
     changes: dict[str, Any] = {}
     version = plan.version_set.filter(definition=definition.raw).values_list("version", flat=True).first()
@@ -276,6 +279,7 @@ def lock_max_plans(namespace_id: str) -> int | None:
 
 
 def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
+    """Raises FailedPrecondition if no further plan may run. Paused and removed plans do not count."""
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False, removed=False).count()
     if max_plans is not None and count >= max_plans:
         message = (
@@ -331,9 +335,10 @@ def _audit(tx: Tx, actor: Actor, action: str, plan: Plan, **entry: Any) -> None:
 
 
 def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Plan, PlanDefinition | None]:
-    """A plan and its active definition. Raises NotFound; PermissionDenied if its queue is outside the scope.
+    """Returns a plan and its active definition, which is None if it cannot be parsed.
 
-    A deleted plan can be read, but not locked for a change.
+    Raises NotFound, and PermissionDenied if the plan's queue is outside the scope. A deleted plan can be read, but
+    locking it for a change raises NotFound.
     """
     rows = Plan.objects.filter(plan_id=plan_id, namespace_id=principal.namespace_id)
     plan = first_or_not_found(rows.select_for_update() if lock else rows, "no such plan")
@@ -400,7 +405,7 @@ def _view(plan: Plan, definition: PlanDefinition | None, blocked: Block | None =
 
 
 def get(principal: Principal, plan_id: str) -> PlanView:
-    """Raises NotFound; PermissionDenied for a plan whose queue is outside the credential's scope."""
+    """Returns a plan with what blocks it. Raises NotFound, and PermissionDenied if its queue is outside the scope."""
     plan, definition = find(principal, plan_id)
     blocked = None
     if definition is not None and definition.overlap == Overlap.SKIP and not plan.paused:
@@ -411,7 +416,7 @@ def get(principal: Principal, plan_id: str) -> PlanView:
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[PlanView], str | None]:
-    """A `_page` of the plans whose queue is in the credential's scope, oldest first."""
+    """Returns a page of the plans in the credential's scope, oldest first, and the ID to continue after."""
     own = Plan.objects.filter(namespace_id=principal.namespace_id, version_set__version=F("active_version"))
 
     def read(plan: Any) -> PlanView | None:
@@ -427,9 +432,11 @@ def _page(
 ) -> tuple[list[_View], _Position | None]:
     """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).
 
-    Each row has a `definition`. 200 definitions of 256 KiB would be 50 MiB for one request, and plans outside the
-    credential's scope cost as much to read. A page therefore ends after `PLAN_PAGE_BYTES_MAX` or `PLAN_PAGE_ROWS_MAX`,
-    even if it is empty.
+    `read` turns a row into the page's item, or returns None to leave it out.
+
+    Each row has a `definition`, which can be large: 200 definitions of 256 KiB would be 50 MiB for one request. A row
+    that is left out costs as much to read. A page therefore ends once it has read `PLAN_PAGE_BYTES_MAX` bytes or
+    `PLAN_PAGE_ROWS_MAX` rows, even if it is still empty.
     """
     found: list[_View] = []
     size = scanned = 0
@@ -439,8 +446,11 @@ def _page(
         for row in rows:
             if len(found) == limit or size >= limits.PLAN_PAGE_BYTES_MAX or scanned == limits.PLAN_PAGE_ROWS_MAX:
                 return found, last
-            last, scanned, size = getattr(row, column), scanned + 1, size + len(row.definition)
-            if (view := read(row)) is not None:
+            last = getattr(row, column)
+            scanned += 1
+            size += len(row.definition)
+            view = read(row)
+            if view is not None:
                 found.append(view)
         if len(rows) < _ROWS_PER_QUERY:
             return found, None
@@ -449,7 +459,10 @@ def _page(
 def versions(
     principal: Principal, plan_id: str, *, limit: int, after: int | None
 ) -> tuple[list[PlanVersion], int | None]:
-    """A `_page` of the versions whose queue is in the credential's scope, first to last. Raises what `get` raises."""
+    """Returns a page of the versions in the credential's scope, first to last, and the number to continue after.
+
+    Raises what `get` raises.
+    """
 
     def read(version: PlanVersion) -> PlanVersion | None:
         # Parsing a definition takes longer than showing it, and most credentials may see every queue.
@@ -457,17 +470,16 @@ def versions(
             return version
         return None
 
-    find(principal, plan_id)
-    return _page(
-        PlanVersion.objects.filter(plan_id=plan_id), "version", read, limit=limit, after=after or 0
-    )  # Versions begin at 1.
+    find(principal, plan_id)  # only to check the access
+    rows = PlanVersion.objects.filter(plan_id=plan_id)
+    return _page(rows, "version", read, limit=limit, after=after or 0)  # Versions begin at 1.
 
 
 def firings(
     principal: Principal, plan_id: str, *, limit: int, before: int | None
 ) -> tuple[list[PlanFiring], int | None]:
     """Up to `limit` firings, newest first, and the fire time to continue before. Raises what `get` raises."""
-    find(principal, plan_id)
+    find(principal, plan_id)  # only to check the access
     rows = PlanFiring.objects.filter(plan_id=plan_id).order_by("-fire_time")
     if before is not None:
         rows = rows.filter(fire_time__lt=before)

@@ -109,7 +109,8 @@ class Interval:
 
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
         step = self.interval_ms * US_PER_MS
-        return itertools.count(anchor + step * max(1, (after - anchor) // step + 1), step)
+        intervals_until_next = max(1, (after - anchor) // step + 1)  # counted from the anchor, which does not fire
+        return itertools.count(anchor + step * intervals_until_next, step)
 
 
 def _offset_changed_at(earlier: int, later: int, zone: tzinfo) -> int | None:
@@ -167,12 +168,13 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
         times.append(at)
     misfires = [at for at in times if at < now_us - limits.MISFIRE_AFTER_MS * US_PER_MS]
     on_time = times[len(misfires) :]
-    kept = {Misfire.SKIP: 0, Misfire.FIRE_ONCE: 1, Misfire.CATCH_UP: timing.catch_up_limit}[timing.misfire]
-    missed_count = max(0, len(misfires) - kept)
+    misfires_to_fire = {Misfire.SKIP: 0, Misfire.FIRE_ONCE: 1, Misfire.CATCH_UP: timing.catch_up_limit}[timing.misfire]
+    missed_count = max(0, len(misfires) - misfires_to_fire)
     missed, fire = tuple(misfires[:missed_count]), (*misfires[missed_count:], *on_time)
     if following is not None and following <= now_us:
-        # More fire times have passed than one call processes. Every rule fires only the newest, so `missed` is final,
-        # but later times may still displace those in `fire`. Nothing fires yet, and the next call begins with them.
+        # More fire times have passed than one call processes. Every rule keeps only the newest late times. So the times
+        # in `missed` stay missed, but those in `fire` may not be the newest after all. Nothing fires yet, and the next
+        # call looks at the times in `fire` again, together with the later ones.
         return Due((), missed, fire[0] if fire else following)
     return Due(fire, missed, following)
 

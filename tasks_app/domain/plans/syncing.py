@@ -1,12 +1,14 @@
-"""Makes the plans of a source equal to the set that its code declares, in one transaction.
+"""Makes the stored plans (schedules) of a program equal to those that its code declares, in one transaction.
 
-A *plan* is a schedule, and a *source* is a program that declares its plans in code. A *set* is all the plans and tasks
-that one version of that code declares. Each worker of the source sends its whole set periodically.
+Such a program is the *source* of its plans. Each of its workers periodically sends the whole *set* of plans and tasks
+that its code declares, and `sync` handles that request:
 
-`sources.py` decides which set is in effect while workers with different code run side by side.
-
-A plan that its source no longer declares is marked `removed`: it stops firing, but keeps its row. An *alias* is a
-former name of a plan or task. `plans.find` returns a plan with its active definition.
+1. It validates the set.
+2. During a deploy, workers with different code send different sets. `sources.py` decides whether this one is in effect.
+3. It creates and updates plans to match the set. A plan that the set lacks is marked `removed`: it stops firing, but
+   keeps its row.
+4. It deals with renames. The code lists the former names of a plan or task as its *aliases* (`renames.py`,
+   `following.py`).
 """
 
 import hashlib
@@ -44,8 +46,19 @@ class Synced:
     conflicts: list[str] = field(default_factory=list)
 
 
+@dataclass(frozen=True, slots=True)
+class _Difference:
+    """How a declared set differs from the source's stored plans. Plans are given by name."""
+
+    dropped: list[str]  # stored, but no longer declared
+    to_write: list[str]  # declared, and either new to the source or changed
+    added: set[str]  # those in `to_write` that are new to the source
+    conflicts: list[str]  # declared, but the name belongs to another source or to a plan that was set at run time
+    plan_ids: dict[str, str]  # of the plans in `dropped` and `to_write` that have a row
+
+
 class _MustFireFirst(Exception):
-    """Plans that would change have due fire times, which belong to their current versions."""
+    """Rolls a sync back, because plans that it would change are due. They must first fire as they are."""
 
     def __init__(self, plan_ids: Sequence[str]) -> None:
         self.plan_ids = plan_ids
@@ -110,6 +123,7 @@ def withdraw(principal: Principal, worker_id: str) -> Synced:
 
 
 def _checked(caller: Principal, declared: Sequence[tuple[str, PlanDefinition]]) -> dict[str, PlanDefinition]:
+    """Validates the declared plans, and returns their definitions by name."""
     wanted: dict[str, PlanDefinition] = {}
     for index, (name, definition) in enumerate(declared):
         require_name(f"plans[{index}].name", name)
@@ -145,6 +159,7 @@ def _check_tasks(tasks: Sequence[DeclaredTask]) -> None:
 
 
 def _digest(wanted: Mapping[str, PlanDefinition], tasks: Sequence[DeclaredTask]) -> str:
+    """Returns the hash that identifies a set, so that workers with the same code are recognized."""
     texts = sorted((name, definition.raw) for name, definition in wanted.items())
     return hashlib.sha256(json.dumps([*texts, *sorted(tasks)]).encode()).hexdigest()
 
@@ -165,40 +180,32 @@ def _apply(
     A plan that was renamed takes over the pause and fire times of its former name. With `fire_first`, this raises
     _MustFireFirst instead if a plan that would change is due.
     """
-    of_namespace = Plan.objects.filter(namespace_id=caller.namespace_id)
-    active = of_namespace.filter(source=source, removed=False, version_set__version=F("active_version"))
-    stored = dict(active.values_list("name", "version_set__definition"))
-    dropped = sorted(stored.keys() - wanted.keys())
-    differing = sorted(name for name, definition in wanted.items() if stored.get(name) != definition.raw)
-    existing = dict(of_namespace.filter(name__in=dropped + differing).values_list("name", "plan_id"))
-    # A plan that its source has removed is free for another, so that a task can move between programs.
-    free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
-    # These names are in use by another source's plans, or by plans that were created at run time.
-    conflicts = sorted(existing.keys() - stored.keys() - free)
-    locked = {name: plans.find(caller, existing[name], lock=True) for name in sorted(existing.keys() - set(conflicts))}
+    difference = _compare(caller.namespace_id, source, wanted)
+    # Each value is the plan with its active definition.
+    locked = {name: plans.find(caller, plan_id, lock=True) for name, plan_id in sorted(difference.plan_ids.items())}
     if fire_first:
         due = [plan.plan_id for plan, _ in locked.values() if plans.is_due(tx, plan)]
         if due:
             raise _MustFireFirst(due)
 
-    # For each name that is new to the source: the plan that it was renamed from, or None.
+    # For each name that is new to the source: the plan that it was renamed from, or None. These plans are read before
+    # the next loop removes them, which erases their fire times.
+    of_namespace = Plan.objects.filter(namespace_id=caller.namespace_id)
     predecessors = {
         name: renames.predecessor(of_namespace.filter(source=source, name__in=aliases.get(name, ())))
-        for name in wanted.keys() - stored.keys() - set(conflicts)
+        for name in difference.added
     }
-    result = Synced(in_effect=True, removed=dropped, conflicts=conflicts)
-    for name in dropped:
-        changes = {"removed": True, "next_fire_at": None}
-        plans.write(tx, actor, "plan.remove", locked[name][0], changes, data={"source": source})
-    for name in differing:
-        if name in conflicts:
-            continue
+    result = Synced(in_effect=True, removed=difference.dropped, conflicts=difference.conflicts)
+    for name in difference.dropped:
+        plan, _ = locked[name]
+        plans.write(tx, actor, "plan.remove", plan, {"removed": True, "next_fire_at": None}, data={"source": source})
+    for name in difference.to_write:
         former = predecessors.get(name)
         if name in locked:
             plan, before = locked[name]
             if former is not None and not former.removed:
                 renames.copy_pause(tx, actor, former, plan)
-            if plan.removed and not plan.paused:
+            if plan.removed and not plan.paused:  # The plan will run again, so it counts against the limit.
                 plans.require_below_plan_limit(caller.namespace_id, max_plans)
             _update(tx, actor, source, plan, before, wanted[name])
             result.updated.append(name)
@@ -211,6 +218,26 @@ def _apply(
         if former is not None:
             renames.inherit_fire_times(plan, wanted[name], former)
     return result
+
+
+def _compare(namespace_id: str, source: str, wanted: Mapping[str, PlanDefinition]) -> _Difference:
+    """Compares the `wanted` plans with the stored ones. It takes no locks."""
+    of_namespace = Plan.objects.filter(namespace_id=namespace_id)
+    active = of_namespace.filter(source=source, removed=False, version_set__version=F("active_version"))
+    stored = dict(active.values_list("name", "version_set__definition"))
+    dropped = sorted(stored.keys() - wanted.keys())
+    differing = sorted(name for name, definition in wanted.items() if stored.get(name) != definition.raw)
+    existing = dict(of_namespace.filter(name__in=dropped + differing).values_list("name", "plan_id"))
+    # A plan that its source has removed is free for another, so that a task can move between programs.
+    free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
+    conflicts = existing.keys() - stored.keys() - free
+    return _Difference(
+        dropped=dropped,
+        to_write=[name for name in differing if name not in conflicts],
+        added=wanted.keys() - stored.keys() - conflicts,
+        conflicts=sorted(conflicts),
+        plan_ids={name: plan_id for name, plan_id in existing.items() if name not in conflicts},
+    )
 
 
 def _update(

@@ -54,21 +54,29 @@ def record(namespace_id: str, source: str, digest: str, tasks: Sequence[Declared
 
 def _with_tasks(before: History, tasks: Sequence[DeclaredTask]) -> History:
     """Returns the history after these declarations. Names that lead to no declared task are dropped."""
-    declared = {task.handler: task for task in tasks}
-    # This maps every known name to the task's current one. Each rule overrides those before it.
-    current = {}
-    for name, past in before.items():  # After a rollback, a former alias is the task's name again.
-        for alias in past.aliases:
-            if alias in declared:
-                current[name] = alias
-    current |= {alias: task.handler for task in tasks for alias in task.aliases}
-    current |= {name: name for name in declared}
+    current = _current_names(before, tasks)
+    # A task's queues are the declared one, followed by those that it had under any of its names.
     queues = {task.handler: [task.queue] if task.queue else [] for task in tasks}
     for name in sorted(current.keys() & before.keys()):
         handler = current[name]
         queues[handler] = list(dict.fromkeys(queues[handler] + before[name].queues))[:QUEUES_KEPT]
     aliases = {name: past.aliases for name, past in before.items()} | {task.handler: task.aliases for task in tasks}
     return {name: Past(handler, queues[handler], aliases.get(name, [])) for name, handler in current.items()}
+
+
+def _current_names(before: History, tasks: Sequence[DeclaredTask]) -> dict[str, str]:
+    """Maps each known name of a declared task to the task's current name. Each rule overrides those before it."""
+    declared = {task.handler: task for task in tasks}
+    current = {}
+    # Suppose that the task "new" was declared with the alias "old". If "old" is now declared as a task, the code has
+    # been rolled back, and "new" leads to "old".
+    for name, past in before.items():
+        for alias in past.aliases:
+            if alias in declared:
+                current[name] = alias
+    current |= {alias: task.handler for task in tasks for alias in task.aliases}
+    current |= {name: name for name in declared}
+    return current
 
 
 def later_names(namespace_id: str, plan_name: str) -> list[str]:

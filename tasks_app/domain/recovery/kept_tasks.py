@@ -1,11 +1,15 @@
 """Recovers the tasks that are in the backup, and that may have run or been replayed after it.
 
-The *lost period* runs from the backup to `period.ended_at`. A task's `Fate` is UNKNOWN if it may have run then and is
-not safe to repeat, REPEATED if it is safe to repeat, and ENDED if it had ended without success before the backup. A
-step is *open* if it has begun and its outcome is not recorded.
+The restored database shows each task as it was at the backup. Orbit has no record of the *lost period*, from then until
+`period.ended_at`, so a task that looks READY may in fact have run. `recover` finds such tasks, and gives each a `Fate`:
 
-The recovery raises each task's fencing token to `period.token`, which is the time of the recovery. Ordinary tokens only
-count claims, so this large one refuses all messages of the lost period's attempts, and marks the task as recovered.
+- REPEATED if the task is safe to repeat. It will run again.
+- UNKNOWN if it is not, or if it has an *open* step: one that has begun and has no recorded outcome.
+- ENDED if it had ended without success before the backup. It stays so, but may have been replayed since.
+
+The recovery also raises each such task's fencing token to `period.token`, which is the time of the recovery. Ordinary
+tokens only count claims, and are far smaller. So every message from an attempt of the lost period is refused, and the
+large token marks the task as recovered.
 """
 
 from collections import Counter
@@ -31,8 +35,10 @@ from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepS
 
 BATCH_TASKS: Final = 100
 # Selects the tasks in a range of IDs that do not have the token yet, and have neither succeeded nor been replayed. A
-# SCHEDULED task counts only if it is no placeholder and may have run: it was due in the lost period, or a signal, the
-# end of a child or the end of an earlier task of its sequence may have woken it.
+# SCHEDULED task is selected only if it is no placeholder, and may have started for one of these reasons:
+# - It became due in the lost period.
+# - It was waiting for a signal or for a child, which may have woken it.
+# - It was waiting behind other tasks of its sequence, which may have ended.
 _AFFECTED: Final = (
     "SELECT t.task_id, t.state, t.retry_mode, t.steps FROM orbit_task t"
     " LEFT JOIN orbit_wait w ON w.task_id = t.task_id AND w.attempt = t.attempts"
@@ -76,8 +82,9 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     for row in rows:
         ledger.note(row, changes={"fencing_token": token})  # changes the column, but not the state
     ledger.flush(is_last=False)  # The counters wait for the last flush.
-    # An UNDONE step had no effect before the backup, but may have been tried again since. Without `begun_at`, its
-    # next start counts as a first one, which `steps.py` treats as a possible repeat (`may_repeat_lost_step`).
+    # An UNDONE step had no effect before the backup, but may have run again in the lost period. In a recovered task,
+    # `steps.py` guards against that only for a step that has never begun (`may_repeat_lost_step`). Clearing `begun_at`
+    # extends the guard to these steps.
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):

@@ -1,14 +1,19 @@
-"""Submits the tasks of outbox entries that the restored database does not know. The outbox is never written to.
+"""Submits again the tasks that were accepted after a backup, from the entries in a project's outbox.
 
-A sent entry's task gets its old id. A pending entry may have been sent too: the outbox may come from the same backup,
-or its relay may have stopped before it recorded the receipt. That relay later finds the task by its idempotency key.
+The restored database does not know those tasks, but the outbox still has their calls. `missing` finds the entries of
+which Orbit has no record, and `recover` submits them. The outbox is never written to.
 
-Calls with one unique key share a task: the first creates it, and the others join it. The ID of such a task ends with a
-mark, a few digits derived from the creating call's idempotency key.
+Each task gets a `Fate`. It is NOT_DUE if the task cannot have run in the *lost period*, from the backup to
+`period.ended_at`. Otherwise it is REPEATED if the task is safe to repeat, and UNKNOWN if not. Tasks that may have run
+are marked with the recovery's fencing token, `period.token`.
 
-The *lost period* runs from the backup to `period.ended_at`. A task's `Fate` is NOT_DUE if it cannot have run then.
-Otherwise it is REPEATED if the task is safe to repeat, and UNKNOWN if not. The recovery's fencing token,
-`period.token`, marks the tasks that may have run.
+An entry that was sent has its task's ID, and the task gets that ID again. A *pending* entry has no ID, but may have
+been sent too: the outbox may come from the same backup, or its relay may have stopped before it recorded the receipt.
+So its task is recovered as well, and the relay later finds that task by its idempotency key.
+
+Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. All their entries
+have the same task ID. The creator can be recognized, because that ID ends with a *mark*: a few digits derived from the
+creator's idempotency key.
 """
 
 from collections import Counter, defaultdict
@@ -58,6 +63,7 @@ class Entry(NamedTuple):
 
     @property
     def created_unique_task(self) -> bool:
+        """Whether this call created a task with a unique key, as opposed to joining one."""
         return self.task_id.endswith(mark_of(self.key))
 
 
@@ -78,8 +84,13 @@ def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entry]:
-    """Yields the entries whose task is lost, and those that joined a unique task that still exists."""
+    """Yields the entries that must be submitted again, among those that have no idempotency record.
+
+    These are the entries whose task is lost, and those that joined a unique task that still exists. For the latter,
+    only the record is lost.
+    """
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
+    # This has an item for each task that still exists.
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
     deleted_until = short_history.deleted_until()  # the task ID up to which tasks may have been deleted early
     for entry in unrecorded:
@@ -101,41 +112,61 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
     """
     fates: Counter[Fate] = Counter()
     failures = []
-    counted = {entry.task_id for entry in entries if entry.has_task}  # Calls with one unique key can share a task.
+    # Calls with one unique key can share a task, which must be counted once, and not at all if it was not lost.
+    counted_ids = {entry.task_id for entry in entries if entry.has_task}
     for namespace_id, batch in _batches(_creators_first(entries)):
-        principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
-        outcomes: dict[str, Fate | OrbitError] = {}
-        submissions = []
-        for entry in batch:
-            try:
-                fate = _fate(period, entry)
-                if fate is Fate.NOT_DUE and not entry.task_id and _parse_without_queue(entry).sequence_key is None:
-                    # The relay will send this pending entry as usual. An entry of a sequence cannot wait for that,
-                    # because the later entries that are recovered here would get ahead of it.
-                    continue
-                outcomes[entry.key] = fate
-                if not dry_run:
-                    original = submission_of(principal, queue_ids, entry.key, entry.request)  # parses and validates
-                    submissions.append(_resubmission(original, entry, fate, period, now_us))
-            except OrbitError as error:
-                outcomes[entry.key] = error
-        outcomes.update(_submit(principal, submissions))  # A refusal replaces the entry's fate.
+        outcomes = _recover_batch(period, namespace_id, batch, dry_run=dry_run)
         task_ids = {entry.key: entry.task_id for entry in batch}
         for key, outcome in outcomes.items():
             if isinstance(outcome, Unavailable):
                 raise outcome
             if isinstance(outcome, OrbitError):
                 failures.append(f"outbox entry {key!r}: {outcome.message}")
-            elif not task_ids[key] or task_ids[key] not in counted:
-                counted.add(task_ids[key])
+                continue
+            task_id = task_ids[key]
+            is_pending = not task_id
+            if is_pending or task_id not in counted_ids:
+                counted_ids.add(task_id)
                 fates[outcome] += 1
     return fates, failures
+
+
+def _recover_batch(
+    period: LostPeriod, namespace_id: str, batch: Sequence[Entry], *, dry_run: bool
+) -> dict[str, Fate | OrbitError]:
+    """Submits entries of one namespace. Returns the fate or the refusal of each, by idempotency key."""
+    principal, queue_ids, now_us = operator_of(namespace_id), queues_by_name(namespace_id), database_now_us()
+    outcomes: dict[str, Fate | OrbitError] = {}
+    submissions = []
+    for entry in batch:
+        try:
+            fate = _fate(period, entry)
+            if _can_be_left_to_relay(entry, fate):
+                continue
+            outcomes[entry.key] = fate
+            if not dry_run:
+                original = submission_of(principal, queue_ids, entry.key, entry.request)  # parses and validates
+                submissions.append(_resubmission(original, entry, fate, period, now_us))
+        except OrbitError as error:
+            outcomes[entry.key] = error
+    outcomes.update(_submit(principal, submissions))  # A refusal replaces the entry's fate.
+    return outcomes
+
+
+def _can_be_left_to_relay(entry: Entry, fate: Fate) -> bool:
+    """Whether the entry is pending and its task cannot have run, so that the relay can send it as usual.
+
+    An entry of a sequence cannot wait for the relay. Later entries of the sequence that are recovered here would get
+    ahead of it.
+    """
+    return fate is Fate.NOT_DUE and not entry.task_id and _parse_without_queue(entry).sequence_key is None
 
 
 def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
     """Orders the entries so that those that created a unique task come before those that joined it.
 
-    A shared task gets the content of the first call that is submitted, and relays do not keep an outbox's order.
+    A shared task gets the content of the first call that is submitted, so the original creator must be first again.
+    The outbox's order does not show which call that was, because relays do not keep that order.
     """
     by_mark: defaultdict[str, list[Entry]] = defaultdict(list)
     for entry in entries:
@@ -155,9 +186,11 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
-    """Returns the pending entry, with the ID of the task that it created if a `marked` entry reveals that.
+    """Returns the pending entry, with a task ID if the entry turns out to have created a unique task.
 
-    If a relay did not record the receipt of a unique task, the calls that joined the task still name its id.
+    A relay may have sent the creator without recording its receipt. The entries that joined the task still have its ID.
+    `marked` are the entries whose task ID ends with the pending entry's mark. A mark can match by chance, so the
+    entries must also have the same unique key.
     """
     for joined in marked:
         scope = _unique_scope(pending)

@@ -1,11 +1,17 @@
-"""Runs the steps of a recovery. Each skips what it has already done, so an interrupted recovery can be continued.
+"""Runs a recovery, which makes a database safe to use after it was restored from a backup.
 
-Servers start no transaction while a recovery is unfinished (`upkeep/copies.py`). The queues stay paused after it, so
-that an operator can repeat the cancellations and other changes that the restore has undone.
+Orbit has no record of the *lost period* between the backup and the recovery, although tasks ran in it. `recover`:
 
-A recovery follows the restore of a backup. The *lost period* lasts from the backup to the recovery. *Kept* tasks are in
-the backup, and *lost* tasks are known only from a project's outbox. A task's `Fate` is what the recovery does with it.
-`period.token` is the time at which the recovery started, which also serves as a fencing token.
+1. Marks the recovery as unfinished, so that servers start no transaction (`upkeep/copies.py`), and pauses all queues.
+2. Deals with the tasks that are in the backup (`kept_tasks.py`), with the schedules that have become due since
+   (`schedules.py`), and with the tasks that only a project's outbox knows (`lost_tasks.py`).
+3. Marks the recovery as finished.
+
+Each step skips what it has already done, so an interrupted recovery can be continued. The queues stay paused until
+`resume`, so that an operator can first repeat the cancellations and other changes that the restore has undone.
+
+The time at which a recovery started, `period.token`, identifies it. It also becomes the fencing token of the tasks that
+may have run.
 """
 
 import time
@@ -57,11 +63,11 @@ def recover(
     new restore is evident, work has resumed since the last recovery, and `again` is not set.
     """
     identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
-    if identity.recovering_since is not None:
+    if identity.recovering_since is not None:  # An interrupted recovery continues.
         started_at = from_datetime(identity.recovering_since)
     elif identity.recovered_at is None or again or _is_restored_since(from_datetime(identity.recovered_at), lost):
-        started_at = database_now_us()
-    else:
+        started_at = database_now_us()  # A new recovery begins.
+    else:  # This restore has been recovered already.
         return _add_entries(_period(from_datetime(identity.recovered_at), stopped_at), lost, dry_run=dry_run)
 
     period = _period(started_at, stopped_at)
@@ -71,7 +77,7 @@ def recover(
         run_idempotent_transaction(lambda tx: _begin(period))
         _pause_queues()
         time.sleep(CHECK_SECONDS)  # A server that was left running notices the recovery within this time.
-        # Without a time for their next batch, the bulk operations are stopped.
+        # Clearing the time of their next step stops the bulk operations.
         run_idempotent_transaction(lambda tx: running_operations.update(run_at=None, step_at=None))
     report.kept = kept_tasks.recover(period, dry_run=dry_run)
     report.scheduled, schedule_failures = schedules.recover(period, dry_run=dry_run)
@@ -121,7 +127,7 @@ def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
 
 
 def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
-    """Repeats a finished recovery. Only an outbox that it did not read can have anything left to recover."""
+    """Adds outbox entries to a finished recovery, for example those of an outbox that it did not read."""
     # IDs begin with their time, so the second condition means that no attempt has started since the recovery.
     is_still_paused = held_queues().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
     if not is_still_paused:

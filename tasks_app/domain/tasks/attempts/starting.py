@@ -1,11 +1,14 @@
 """Decides whether a reserved task may start, and moves it to RUNNING. `attempts.move` runs the transaction.
 
-Limits and credentials may have changed since the claim, so a start checks them again. A *starter* is the worker session
-that asks for the start. A *budget* is the number of starts that a rate limit still allows.
+Limits and credentials may have changed since the claim, so a start checks them again:
 
-A `Gate` has the concurrency limit and the budget of a queue or an application, and a `KeyGate` those of a fairness key.
-A refused start is answered LEASE_LOST if the reservation or credential is no longer valid, LIMITED if a limit, a hold
-or a paused handler or key prevents it for now, and LOCKED if another transaction has locked the task.
+1. `lock_and_authorize` locks the tasks. It reads their limits, and the credential of each *starter*: the worker session
+   that asks for a start.
+2. `start_all` starts or refuses each task. It answers LEASE_LOST if the reservation or the credential is no longer
+   valid, LIMITED if a limit, a hold or a paused handler or key prevents the start for now, and LOCKED if another
+   transaction has locked the task.
+3. `flush_and_spend` writes the changes, and subtracts the starts from the *budgets*. A budget is the number of starts
+   that a rate limit still allows.
 """
 
 from collections import defaultdict
@@ -101,22 +104,20 @@ def lock_and_authorize(
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
-    The limits of fairness keys take another round trip. If the transaction also makes a claim, `claim_queries` are that
-    claim's reads, which are sent along. The first of them reads the claim's limits. It is left out if `items` is not
-    empty, because limits are then read for the starts. The rows of the other queries become `claim_rows`.
+    `also_lock` names further tasks, such as those that finish in this transaction. If the transaction also makes a
+    claim, `claim_queries` are sent along: first the query for the claim's limits, and then its reads of the index. The
+    rows of those reads become `claim_rows`. The limits of fairness keys take another round trip.
     """
-    # `LockedTasks` sends the queries `with_clock` after its lock, and keeps their rows in `also_read`. The rows of the
-    # limits include the database's time, from which `by_queue` sets the transaction's clock.
     if not items:
-        tasks = LockedTasks(tx, also_lock, wait=wait, with_clock=claim_queries)
-        limit_rows, *claim_rows = tasks.also_read
-        limits = queue_limits.by_queue(tx, limit_rows) if claim_queries else {}
-        return StartBatch(tasks, Grants(limits), claim_rows, queues={}, applications={}, keys={})
+        return _lock_without_starts(tx, also_lock, claim_queries, wait=wait)
     task_ids = sorted({item.ref.task_id for item in items})
     credential_ids = sorted({item.starter.credential_id for item in items})
     queries = [queue_limits.of_tasks_query(tx, task_ids)]
     queries += [principal_query(tx, credential_id) for credential_id in credential_ids]
-    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_queries[1:]])
+    claim_index_reads = claim_queries[1:]  # The claim's query for limits is left out: limits are read for the starts.
+    # `LockedTasks` sends the queries `with_clock` after its lock, and keeps their rows in `also_read`. The rows of the
+    # limits include the database's time, from which `by_queue` sets the transaction's clock.
+    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_index_reads])
     limit_rows, *principal_rows = tasks.also_read[: len(queries)]
     limits = queue_limits.by_queue(tx, limit_rows)
     consumers = {
@@ -139,6 +140,16 @@ def lock_and_authorize(
     )
 
 
+def _lock_without_starts(
+    tx: Tx, task_ids: Collection[str], claim_queries: Sequence[Query], *, wait: bool
+) -> StartBatch:
+    """Locks the tasks of a transaction that has no starts. Limits are read only if it makes a claim."""
+    tasks = LockedTasks(tx, task_ids, wait=wait, with_clock=claim_queries)
+    limit_rows, *claim_rows = tasks.also_read  # Without `claim_queries`, the only result is the clock.
+    limits = queue_limits.by_queue(tx, limit_rows) if claim_queries else {}
+    return StartBatch(tasks, Grants(limits), claim_rows, queues={}, applications={}, keys={})
+
+
 def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
     """Reads the limits of the tasks' fairness keys, and returns them by queue and key."""
     keys_by_queue: dict[str, set[str]] = defaultdict(set)
@@ -154,6 +165,7 @@ def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _Start
 
 
 def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
+    """Returns what is left of a gate's limits. A gate has the limits of one queue, application or fairness key."""
     starts_left = None if gate.budget is None else gate.budget.left(tx.now_us)
     return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
 
@@ -185,10 +197,10 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
-    """Starts the attempt that a finish names as the next one for the worker's slot, in the transaction of that finish.
+    """Starts, in the transaction of a finish, the attempt that the worker wants to run next in the freed slot.
 
-    The start must not delay the finishes. So this returns None, and the start must be requested separately, if its task
-    is locked, if it must spend a start budget, which can fail, or if recorded steps must be read for it.
+    The start must not delay the finishes. So this returns None, and the start must be requested separately, in three
+    cases: the task is locked, recorded steps must be read for it, or it has a start budget, whose update can fail.
     """
     if _needs_separate_start(batch, item):
         return None
@@ -233,7 +245,8 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
         return Result(ref.attempt_id, answer, lease_until=row.granted_until)
     answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
-        # A task that may have run before a restore, and has a reconcile function, must be checked instead of started.
+        # After a restore from a backup, the task may already have run. If it has a reconcile function, that function
+        # must check this first.
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
             return Result(ref.attempt_id, Answer.LEASE_LOST)

@@ -1,16 +1,17 @@
 """Finds the tasks that a claim could take, its *candidates*. Nothing here locks or changes a row.
 
-`ready_index.py` reads plain queues, with one *seek* for each queue, lane and handler. `key_candidates.py` reads the
-queues that have fairness keys. *Spares* are extra candidates, in case other claims take the first ones
-(`lookahead.py`).
+The claim index has a range for each queue, lane and handler. A `Seek` names one of these ranges, and a claim needs the
+first tasks of each. `ready_index.py` builds the queries. Queues with fairness keys have another order, and are read by
+`key_candidates.py`.
 
-`Capacity` says how many more tasks the claim may take, and a queue is *open* while it may take some from it. `Grants`
-has the limits that the transaction has already read. A task is *urgent* if its priority is above 0 in a STRICT
-namespace. A claim has a separate limit for those, `urgent_left`.
+To save a round trip, a claim's first query is sent together with the query for its limits. `plan_first_read` chooses
+that query, and `read_with_capacity` turns the results into candidates. If the claim needs more, it calls `read`.
+
+A claim reads more tasks than it can take. These *spares* replace the tasks that concurrent claims lock first.
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain
 from typing import Any, NamedTuple
@@ -31,43 +32,60 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.states import Lane
 
 _READ_AHEAD_TASKS = 32  # how many candidates `read_ahead` returns at most
+_CLAIMABLE_LANES = (Lane.OPEN, Lane.KEYED)  # tasks without a resource key, and tasks whose key has a free permit
 
 
 class FirstRead(NamedTuple):
-    """A claim's first look at the index. It needs no limits, so it shares the round trip that reads them."""
+    """A claim's first query of the index. It needs no limits, so it shares the round trip that reads them.
+
+    There are three cases:
+
+    - The claim has a few seeks. The query selects their first tasks (`selects_tasks`).
+    - It has many, of which most are probably empty. The query selects the seeks that have tasks.
+    - There is no query, because there is nothing to read, or because bookmarks already show many seeks with tasks.
+    """
 
     spares: int
-    seeks: list[Seek] | None  # None if the query has to find out which seeks have work
-    queries: list[Query]  # at most one: for the rows of a few known `seeks`, or else for the seeks with work
-    results: Sequence[Sequence[tuple[Any, ...]]] | None = None  # None until the queries have run
+    seeks: list[Seek] | None  # None if the query selects them
+    queries: list[Query]  # at most one
+    # `dispatch.py` sends the query along with its own, and stores the rows here. None means that it is not sent yet.
+    results: Sequence[Sequence[tuple[Any, ...]]] | None = None
+
+    @property
+    def selects_tasks(self) -> bool:
+        return bool(self.seeks and self.queries)
 
 
 def plan_first_read(tx: Tx, request: ClaimRequest) -> FirstRead:
-    """Builds a claim's first query: for the tasks themselves if it has few seeks, or else for the seeks with work."""
+    """Builds a claim's first query, without sending it."""
     spares = lookahead.spares_for(request)
     seeks = ready_index.known_seeks(tx, request)
     if seeks is None:
-        return FirstRead(spares, None, [ready_index.seeks_query(tx, request)])
-    if request.is_empty or not 0 < len(seeks) <= ready_index.DIRECT_SEEKS_MAX:
-        return FirstRead(spares, seeks, [])
-    return FirstRead(spares, seeks, [ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, spares)])
+        return FirstRead(spares, seeks=None, queries=[ready_index.seeks_query(tx, request)])
+    has_few_seeks = 0 < len(seeks) <= ready_index.DIRECT_SEEKS_MAX
+    if request.is_empty or not has_few_seeks:
+        return FirstRead(spares, seeks, queries=[])
+    tasks_query = ready_index.rows_query(tx, seeks, request.limit, request.max_urgent, spares)
+    return FirstRead(spares, seeks, queries=[tasks_query])
 
 
 def read_with_capacity(
     ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None = None
 ) -> tuple[Capacity, list[Seek], list[Candidate]]:
-    """Returns the capacity of a claim, the seeks that may have work for it, and its first candidates."""
+    """Returns how many tasks a claim may take, the seeks that may have work for it, and its first candidates.
+
+    `grants` has the limits that the transaction has already read. The `ledger` has its unwritten changes, such as
+    finishes, whose permits the claim may use.
+    """
     first = first or plan_first_read(ledger.tx, request)
     limits, rows = _limits_and_first_rows(ledger.tx, request, grants, first)
     capacity = claim_capacity.from_gates(ledger, request, limits)
-    capacity.contention.spares = first.spares
+    capacity.contention.spares = first.spares  # The claim raises this number if it meets many locked tasks.
 
-    served = set(request.claimant.handler_refs) - capacity.paused_handlers
-    # If the seeks were not known in advance, the rows of the first read are the seeks.
-    possible_seeks = first.seeks or map(Seek._make, rows)
-    seeks = [seek for seek in possible_seeks if seek.handler_ref in served]
-    rows_are_tasks = bool(first.seeks and first.queries)
-    if rows_are_tasks:
+    served_handlers = set(request.claimant.handler_refs) - capacity.paused_handlers
+    all_seeks: Iterable[Seek] = map(Seek._make, rows) if first.seeks is None else first.seeks
+    seeks = [seek for seek in all_seeks if seek.handler_ref in served_handlers]
+    if first.selects_tasks:
         return capacity, seeks, _candidates_from_rows(ledger, rows, seeks, capacity)
     return capacity, seeks, read(ledger, seeks, capacity, tried=())
 
@@ -75,16 +93,19 @@ def read_with_capacity(
 def _limits_and_first_rows(
     tx: Tx, request: ClaimRequest, grants: Grants, first: FirstRead
 ) -> tuple[Mapping[str, QueueLimits], list[tuple[Any, ...]]]:
-    """Returns the queues' limits and the rows of the first read. What the transaction lacks takes one round trip."""
+    """Returns the queues' limits and the rows of the first read. Reads in one round trip whichever is missing."""
     unsent = first.queries if first.results is None else []
-    if grants.queues.keys() >= set(request.queue_ids):
+    has_all_limits = grants.queues.keys() >= set(request.queue_ids)
+    if has_all_limits:
         limits = {queue_id: grants.queues[queue_id] for queue_id in request.queue_ids}
         results = tx.queries(*unsent) if unsent else []
     else:
         limits_query = queue_limits.of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
         limit_rows, *results = tx.queries(limits_query, *unsent)
         limits = queue_limits.by_queue(tx, limit_rows)
-    return limits, list(chain.from_iterable(first.results or results))
+    if first.results is not None:
+        return limits, list(chain.from_iterable(first.results))
+    return limits, list(chain.from_iterable(results))
 
 
 def _candidates_from_rows(
@@ -111,7 +132,7 @@ def _candidates_from_rows(
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Returns the first candidates of every open queue in order, except the tasks that the claim has `tried`."""
+    """Returns the first candidates of each queue that has capacity, in order. The `tried` tasks are left out."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
     found = _read_queues_with_fairness_keys(ledger, seeks, capacity, tried)
@@ -137,7 +158,10 @@ def _read_queues_with_fairness_keys(
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Like `read`, but may return more tasks than the claim has room for. Leaves `capacity` unchanged."""
+    """Like `read`, but may return more tasks than the claim has room for. Leaves `capacity` unchanged.
+
+    A claim uses it when it meets tasks that must not run on its worker, to find and postpone many of them at once.
+    """
     wider = deepcopy(capacity)
     wider.remaining = _READ_AHEAD_TASKS
     if capacity.urgent_left > 0:
@@ -146,10 +170,12 @@ def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried:
 
 
 def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
-    """Keeps as many urgent and normal tasks of each queue as one seek reads.
+    """Keeps as many tasks of each queue as one seek reads. `found` must be in claim order.
 
-    A queue can have several seeks, and each reads only its first tasks. Beyond that number, a task that one seek has
-    not read may come before those that another has read, so the rest are dropped.
+    Beyond that number, the order is not certain. For example, seeks A and B each read two tasks, and the merged order
+    is A1, A2, B1, B2. The unread A3 may belong before B1, so only A1 and A2 are kept.
+
+    Urgent tasks, which have a priority above 0 in a STRICT namespace, have their own limit and are counted apart.
     """
     kept: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
@@ -163,14 +189,17 @@ def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list
 
 
 def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
-    """Returns what `request` could claim now, in claim order, and the capacity of each queue."""
+    """Returns what `request` could claim now, in claim order, and how many more tasks each queue allows.
+
+    `yields.py` uses it to see whether a more urgent task is waiting than those that a worker has reserved.
+    """
     first = plan_first_read(tx, request)._replace(spares=0)
     capacity, _, candidates = read_with_capacity(Ledger(tx), request, Grants(), first)
     return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue
 
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
-    """Whether any of the queues may have a ready task.
+    """Whether any of the queues may have a ready task. A speculative claim asks this before it begins a transaction.
 
     Limits and pauses are ignored. If one of them holds a task back, the claim must still run, to give that reason.
     """
@@ -188,7 +217,10 @@ def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
 
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
-    """Returns the queues that are neither paused nor full and may have a task that some worker could claim."""
+    """Returns the queues that are neither paused nor full and may have a task that some worker could claim.
+
+    The dispatcher uses it to check, with one query, the queues that idle workers had no time to poll.
+    """
     bookmarks = index_bookmarks.current()
     wanted = sorted(queue_ids)
     if bookmarks is not None:
@@ -201,7 +233,7 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
         has_work = " OR ".join(
             f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = 'READY' AND lane = {lane.value}"
             " LIMIT 1) = 1"
-            for lane in (Lane.OPEN, Lane.KEYED)
+            for lane in _CLAIMABLE_LANES
         )
         sql = (
             "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"

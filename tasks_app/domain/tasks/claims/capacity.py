@@ -1,14 +1,11 @@
 """Works out how many tasks a claim may take, from the limits of its queues and their application.
 
+The limits of a queue or an application are its `Gate`: a `max_running` and a start rate (`budget`). `from_gates` turns
+the gates into a `Capacity`, from which the claim then subtracts each task that it takes. The other classes are parts of
+`Capacity`. They collect what the claim's steps (`selection.py`, `key_candidates.py`) learn along the way.
+
 The limits are read without locks. If they are out of date, the guarded counter updates at the end of the transaction
 or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
-
-A *permit* is one place under a `max_running`. A worker's *reserve* is the tasks that it has prefetched, and that wait
-for a free slot. A *slow key* is a fairness key whose latest task on that worker was slow.
-
-A `Gate` has the `max_running` and the start rate (`budget`) of a queue or an application, and a `KeyGate` those of a
-fairness key. Starts are *scarce* if a start rate applies or few permits are left, and a task is then *limited*. A task
-is *capped* if any `max_running` applies to it, however many permits are left.
 """
 
 from collections.abc import Mapping
@@ -31,7 +28,11 @@ _SPARE_PERMITS = 32
 
 @dataclass(slots=True)
 class Limits:
-    """The limits that apply to a claim. `key_candidates.py` adds those of the fairness keys that it reads."""
+    """The limits that apply to a claim. `key_candidates.py` adds those of the fairness keys that it reads.
+
+    Starts are *scarce* if a start rate applies, or if few permits are left under a `max_running`. A task that is only
+    prefetched may then keep another worker from running one, so its offer is marked `is_limited`.
+    """
 
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
@@ -61,15 +62,19 @@ class Limits:
 
 @dataclass(slots=True)
 class Contention:
-    """Concurrent claims read the same first tasks. This lets a claim skip those that the others have locked."""
+    """What a claim knows about concurrent claims, which read the same first tasks and may lock them first."""
 
     spares: int = 0  # how many more candidates it reads than it can take
-    passed: set[str] = field(default_factory=set)  # the candidates that others have; reads may still show them
+    passed: set[str] = field(default_factory=set)  # the tasks that others had locked; reads may still show them
 
 
 @dataclass(slots=True)
 class Fairness:
-    """Which queues have fairness keys, and what keeps a slow key's tasks out of the worker's reserve."""
+    """Which queues have fairness keys, and whether the worker may prefetch another task of a key.
+
+    A key is *slow* if its latest task on this worker ran long. In the worker's reserve, its tasks would delay those of
+    other keys. So once a slow key occupies a slot, it gets a further task only if another slot is free.
+    """
 
     queues: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
     free_slots: int = 0  # how many more tasks the worker can run at once
@@ -148,8 +153,8 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
     # `starts` says how many more tasks each start rate allows, by the ID of its queue or application.
     starts = start_budgets.read(tx, application_id, queues.keys()) if capacity.limits.has_start_rate else {}
 
-    # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate. So an
-    # application's limit is the reason only if some queue has no reason that takes precedence.
+    # If several reasons apply, the first of these is reported: a pause, a concurrency limit, a start rate. For example,
+    # if the application is full and all queues are paused, the loop below reports the pause.
     unpaused = [row for row in rows if not row.paused]
     limit = request.limit
     if application.free_permits is not None:
@@ -158,7 +163,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
             return Capacity(reason=EmptyReason.APPLICATION_LIMIT)
     if application_id in starts:
         limit = min(limit, starts[application_id].free(tx.now_us))
-        if limit < 1 and not all(row.queue.is_full for row in unpaused):
+        if limit < 1 and any(not row.queue.is_full for row in unpaused):
             return Capacity(reason=EmptyReason.START_RATE, retry_at=starts[application_id].next_at(tx.now_us))
 
     for row in rows:

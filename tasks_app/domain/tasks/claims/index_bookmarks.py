@@ -37,6 +37,7 @@ def current() -> "IndexBookmarks | None":
 
 
 def note_hint(hint: Hint) -> None:
+    """Passes the task of a WORK_ADDED hint to the bookmarks. The server subscribes this function to all hints."""
     if hint.kind is HintKind.WORK_ADDED and hint.task_id:
         note_ready(hint.queue_id, hint.task_id)
 
@@ -83,7 +84,10 @@ class IndexBookmarks:
             _include(self._starts, rows)
 
     def scan(self) -> None:
-        """Finds all bookmarks again, and wakes the workers of the queues in which a task was hidden before one."""
+        """Reads all bookmarks afresh.
+
+        If the scan finds a task before an old bookmark, claims have been missing it, so its queue's workers are woken.
+        """
         with self._lock:
             self._placed = []
             # These tasks were announced before the scan, which therefore sees them.

@@ -1,18 +1,16 @@
 """Finds a claim's candidates in a queue that has fairness keys (docs/internals/decisions/fairness-keys.md).
 
-It reads the first keys (`key_index.py`), then their first tasks (`key_tasks.py`), and lets
-`rules/key_choice.py` order them. A claim of n tasks serves at most n keys, so its cost depends neither on the number of
-keys nor on their backlogs.
+In such a queue the keys take turns, so the oldest task need not be the next. `candidates` has three steps:
 
-A *backlog* is one key's READY tasks of one lane, handler and tier, and a *contender* is a key that may get a slot.
-`wide` is the claim's capacity plus its spares, the extra candidates that `lookahead.py` describes. The functions that
-return a `Read` are generators, which `shared_reads.py` runs.
+1. It reads the keys whose turn is next (`key_index.py`). They are stored as *backlogs*: one row for each key, lane,
+   handler and tier that has READY tasks.
+2. It reads the first tasks of those backlogs (`key_tasks.py`).
+3. It lets `rules/key_choice.py` put the tasks in order.
+
+A claim of n tasks serves at most n keys, so its cost depends neither on the number of keys nor on their tasks.
 
 Nothing here locks or changes a row. Keys whose rows are out of date are noted in the ledger, which corrects them.
-
-A key's `gate` has its limits and counts. The key is *closed* while a pause, a hold or a limit keeps its tasks from
-starting, and its `allowance` is how many more tasks its limits allow (None without limits). A backlog's `opens_at`
-stores that: `OPEN`, the time at which the key opens, or `CLOSED` if no time is known.
+A function that returns a `Read` is a generator: it yields queries, and `shared_reads.py` sends it their rows.
 """
 
 from collections import Counter, defaultdict
@@ -55,25 +53,26 @@ def candidates(
     capacity.may_have_more |= wide.may_have_more
     passed = capacity.contention.passed
     for contender in contenders:
-        if contender.allowance is not None:
+        if contender.allowance is not None:  # The key has limits, which allow only this many more tasks.
             # The claim has skipped the `passed` tasks, because other transactions had locked them. It cannot take
             # them, so they must not use up the key's allowance.
             tasks[contender.key] = [task for task in tasks.get(contender.key, ()) if task.task_id not in passed]
     chosen = key_choice.choose(
         contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
     )
-    keys = [key for key, _ in chosen]
-    fitting = _stop_at_slow_key(capacity, queue_id, contenders, keys)
-    _note_next_start(capacity, first.backlogs, Counter(keys[:fitting]), ledger.tx.now_us)
-    del chosen[fitting + capacity.contention.spares :]
+    chosen_keys = [key for key, _ in chosen]
+    takeable = _stop_at_slow_key(capacity, queue_id, contenders, chosen_keys)
+    _note_next_start(capacity, first.backlogs, Counter(chosen_keys[:takeable]), ledger.tx.now_us)
+    del chosen[takeable + capacity.contention.spares :]
     return [candidate._replace(position=position) for position, (_, candidate) in enumerate(chosen)]
 
 
 def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Contender], keys: Sequence[Key]) -> int:
-    """Returns how many chosen tasks come before one whose slow key needs a free slot, and notes that in `capacity`.
+    """Returns how many of the chosen tasks the worker may take, and notes in `capacity` if a slow key cut them short.
 
     `keys` has the key of each chosen task. A key is *slow* if its latest task on this worker ran long. Once such a key
-    has a slot, its tasks may not be prefetched, because they would delay the prefetched tasks of other keys.
+    has a slot, its tasks may not be prefetched, because they would delay the prefetched tasks of other keys. The claim
+    stops at the first such task, so that no later task overtakes it.
     """
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
@@ -85,38 +84,41 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
 
 
 def _with_spares(capacity: Capacity) -> Capacity:
-    """Returns the capacity of a claim that would take the spares too: the tasks whose turns come next."""
-    # A *line* is a list of chosen tasks followed by spares, of which the claim locks the first free ones. If only some
-    # slots may go to urgent tasks, those tasks form a second line, with spares of their own.
-    urgent_tasks_have_own_line = 0 < capacity.urgent_left < capacity.remaining
-    lines = 2 if urgent_tasks_have_own_line else 1
+    """Returns the capacity plus the *spares*: extra candidates, in case concurrent claims lock the chosen ones."""
+    # If only some slots may go to urgent tasks, urgent and normal tasks are locked separately, and each need spares.
+    has_urgent_limit = 0 < capacity.urgent_left < capacity.remaining
+    sets_of_spares = 2 if has_urgent_limit else 1
     spares = capacity.contention.spares
     urgent_left = capacity.urgent_left + spares if capacity.urgent_left > 0 else 0
-    return replace(capacity, remaining=capacity.remaining + lines * spares, urgent_left=urgent_left)
+    return replace(capacity, remaining=capacity.remaining + sets_of_spares * spares, urgent_left=urgent_left)
 
 
 def _read_keys_and_tasks(
     ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, wide: Capacity, tried: Collection[str]
 ) -> Read[_KeysWithTasks]:
-    """Reads the keys whose turn is next, and their first tasks. Reads again if unusable rows may have hidden a key."""
+    """Reads the keys whose turn is next, and their first tasks.
+
+    The read of the keys has a row limit. If some of its rows turn out to be useless, a key that deserves a slot may
+    have been cut off, so the read is repeated.
+    """
     tx = ledger.tx
     skipped: set[tuple[str, Group]] = set()
     extra_rows = 0
     for _ in range(_READS_MAX):
         first = yield from read_first_keys(ledger, queue_id, seeks, wide, tried, skipped=skipped, extra_rows=extra_rows)
+        # A key's `gate` has its limits. The key is closed while a pause, a hold or a limit keeps its tasks waiting.
         closed = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         wanted = _wanted(first, usable, contenders, capacity, wide)
-        per_tier = wide.remaining if capacity.contention.spares else 0
+        per_tier = wide.remaining if capacity.contention.spares else 0  # Only spares can need a second read.
         tasks, empty = yield from _read_tasks(tx, queue_id, wanted, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
 
-        # A row is stale if it is stored as open although its key is closed, or if it has no task. Such a row may have
-        # hidden a key that should come before those that were read.
+        # A row is stale if it is stored as open although its key is closed, or if it has no task.
         stale = [backlog for backlog in closed if backlog.opens_at == backlogs.OPEN] + empty
         for backlog in stale:
-            ledger.keys.of(queue_id, backlog.key).may_be_empty = True
+            ledger.keys.of(queue_id, backlog.key).may_be_empty = True  # The flush will correct the key's rows.
             skipped.add((backlog.key, backlog.group))
         if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, wide.remaining, extra_rows):
             extra_rows += 2 * len(usable)
@@ -154,24 +156,24 @@ def _contender(backlog: Backlog, now_us: int) -> Contender:
 def _wanted(
     first: FirstKeys, usable: Sequence[Backlog], contenders: Mapping[str, Contender], capacity: Capacity, wide: Capacity
 ) -> list[tuple[Backlog, int]]:
-    """Returns each backlog with the most tasks that the claim can take from it, or with its part of the spares."""
-    tiers: dict[int, dict[Key, Contender]] = defaultdict(dict)
+    """Returns each backlog with the number of tasks to read from it."""
+    by_tier_and_key: dict[int, dict[Key, Contender]] = defaultdict(dict)
     for backlog in usable:
-        tiers[backlog.group.tier][backlog.key] = contenders[backlog.key]
+        by_tier_and_key[backlog.group.tier][backlog.key] = contenders[backlog.key]
     for task in first.keyless_tasks:
-        tiers[task.tier][None] = first.keyless
-    by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
-    # `most` has, by key and tier, the most tasks that the claim could take from there.
-    most = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
+        by_tier_and_key[task.tier][None] = first.keyless
+    by_tier = {tier: list(of_tier.values()) for tier, of_tier in by_tier_and_key.items()}
+    # For each key and tier, `demand` gives the tasks that the claim would take if every other key had only one.
+    to_read = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
     if capacity.contention.spares:
-        # `demand` allows for every key running out of tasks, so its total grows with the square of the limit. That is
-        # too much for the spares, which are therefore divided among the keys as if none ran out.
+        # The total of `demand` grows with the square of the limit, which is too much for the spares. To divide those,
+        # the choice is simulated with keys that never run out of tasks.
         stand_in_tasks = [Group(0, 0, 0)] * wide.remaining  # `choose` reads only their tier.
         for tier, of_tier in by_tier.items():
-            endless = dict.fromkeys(tiers[tier], stand_in_tasks)
+            endless = dict.fromkeys(by_tier_and_key[tier], stand_in_tasks)
             turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=wide.remaining, urgent_limit=0)
-            most |= Counter((key, tier) for key, _ in turns)  # This keeps the larger of each two counts.
-    return [(backlog, most[backlog.key, backlog.group.tier]) for backlog in usable]
+            to_read |= Counter((key, tier) for key, _ in turns)  # This keeps the larger of each two counts.
+    return [(backlog, to_read[backlog.key, backlog.group.tier]) for backlog in usable]
 
 
 def _read_tasks(
@@ -217,7 +219,7 @@ def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
             capacity.limits.scarce_keys.add((queue_id, backlog.key))
     if first.next_opens_at is not None:
         capacity.limits.has_blocked_keys = True
-        if first.next_opens_at != backlogs.CLOSED:
+        if first.next_opens_at != backlogs.CLOSED:  # `CLOSED` means that no time is known.
             capacity.retry_by(first.next_opens_at)
 
 
@@ -228,5 +230,7 @@ def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Count
         if budget is not None:
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
             if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
-                # If the whole bucket is reserved, the refill begins when those tasks start, and no hint announces that.
+                # If reserved tasks need all the starts that the rate allows at once, the next start has no time yet.
+                # It depends on when those tasks start, which no hint announces. So the claim is tried again after the
+                # interval between two starts.
                 capacity.retry_by(gate.next_start_at(now_us) or now_us + budget.per_us // budget.starts)

@@ -1,20 +1,18 @@
-"""Reads the first fairness keys of a queue from `orbit_key_backlog`, without locks, for `key_candidates.py`.
+"""Reads the fairness keys whose turn is next in a queue, without locks, for `key_candidates.py`.
 
-The table has a row, a *backlog*, for each key and `Group` (lane, handler and tier) with READY tasks. Its index ranks
-the keys by share and turn, as `rules/key_choice.py` describes. A key is *closed* until `opens_at` while a pause, a
-hold or a limit keeps its tasks from starting.
+The table `orbit_key_backlog` has a row, a *backlog*, for each key and `Group` (lane, handler and tier) with READY
+tasks. Its index puts first the keys with the lowest *share*: the slots that a key occupies, relative to its weight.
+Among equal shares, the earliest `turn` in the queue's round robin comes first (`rules/key_choice.py`).
 
-The stored rows lack this transaction's changes, and those whose writing this server has deferred
-(`fairness/deferred.py`). Both are applied to what is read.
+The stored rows can be out of date in two ways. This transaction's changes are still in the ledger, and this server
+keeps the changes of recent transactions in memory for a while (`fairness/deferred.py`). So `read_first_keys` reads the
+rows, and then applies both kinds of change to them.
 
-A key's *share* is the slots that it occupies, relative to its weight. Its *turn* is its next place in the queue's round
-robin, on the scale of the queue's `clock`, and `turn_at` is when it got that turn. Its `gate` has its limits and
-counts. The tasks without a key (*keyless*) compete as one key, None. A function that returns a `Read` is a generator:
-it yields queries and receives their rows.
+A function that returns a `Read` is a generator: it yields queries and receives their rows.
 """
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -47,19 +45,19 @@ class Backlog(NamedTuple):
     backlog_ref: int | None  # None if this transaction has yet to write the row
     key: str
     group: Group
-    turn: int
-    turn_at: int
-    opens_at: int
-    gate: KeyGate
+    turn: int  # the key's next place in the round robin, on the scale of the queue's clock
+    turn_at: int  # when it got that turn; this breaks ties
+    opens_at: int  # `backlogs.OPEN`, or until when a pause, a hold or a limit keeps the key *closed*
+    gate: KeyGate  # the key's limits, and how many slots it occupies
 
 
 class FirstKeys(NamedTuple):
     """The keys that rank first in a queue, and the tasks without a key."""
 
-    clock: int
+    clock: int  # how far the round robin has come; a counter, not a time
     next_opens_at: int | None  # of the closed key that opens first; None if no key is closed
     backlogs: list[Backlog]
-    keyless: Contender
+    keyless: Contender  # The tasks without a key compete as one key, None.
     keyless_tasks: list[Candidate]
 
 
@@ -94,8 +92,8 @@ def read_first_keys(
     changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
     outdated = set(unwritten.keys)  # the keys whose stored rows lack deferred changes
-    # The rows of the keys that this claim or this server has served still have their old rank. They may
-    # come first although they no longer should, so as many more rows are read.
+    # A key that was just served should move back, but its row still has the old rank. Such a row can push a deserving
+    # key beyond the query's limit, so the limit grows by one for each.
     claimed = {key for key, change in changes.items() if change.claimed} | {turn.key for turn in unwritten.turns}
     extra_rows += len(skipped) + len(claimed)
     skips_empty = _expects_empty_rows(queue_id, has_found_some=bool(skipped))
@@ -109,31 +107,23 @@ def read_first_keys(
     (queue_row,), backlog_rows, keyless_rows, *counts = yield queries
     clock, keyless_turn, next_opens_at, keyless_running, *default_columns = queue_row
     rows = [_backlog_row(row) for row in backlog_rows]
-    slots = dict.fromkeys(outdated, 0)
+    counted_slots = dict.fromkeys(outdated, 0)
     for _, key, count in chain(*counts):
-        slots[key] += count
-    stored = yield from _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, slots)
+        counted_slots[key] += count
+    stored = yield from _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, counted_slots)
     found = {(backlog.key, backlog.group): backlog for backlog in stored}
     for backlog in _unwritten_backlogs(tx, queue_id, changes, found, clock):
         found[backlog.key, backlog.group] = backlog
 
-    # Bring the round robin up to date with the turns that this server has not written yet.
-    positions: dict[Key, Position] = {None: Position(keyless_turn, turn_at=0, weight=1)}
-    for backlog in found.values():
-        positions[backlog.key] = Position(backlog.turn, backlog.turn_at, backlog.gate.weight)
-    round_robin = RoundRobin(clock, positions)
-    round_robin.replay(unwritten.turns, tx.now_us)
+    round_robin = _round_robin_of(found.values(), clock, keyless_turn)
+    round_robin.replay(unwritten.turns, tx.now_us)  # These turns are used up, but not written yet.
     ledger.keys.note_read(queue_id, round_robin)  # The turns of the tasks that are claimed continue from here.
+    positions = round_robin.positions
     for key_and_group, backlog in found.items():
         if backlog.key in outdated:
             position = positions[backlog.key]
             found[key_and_group] = backlog._replace(turn=position.turn, turn_at=position.turn_at)
-
-    # A key is due if it is stored as closed until a time that has passed. `OPEN` is 0, below every time.
-    due = {backlog.key for backlog in found.values() if backlogs.OPEN < backlog.opens_at <= tx.now_us}
-    for key in due:
-        ledger.keys.of(queue_id, key)  # This marks the key as changed, so the ledger's write will reopen it.
-    capacity.may_have_more |= len(due) >= _DUE_KEYS_MAX
+    _reopen_due_keys(ledger, queue_id, found.values(), capacity)
 
     served = {(seek.lane, seek.handler_ref) for seek in seeks}
     unskipped = [backlog for key_and_group, backlog in found.items() if key_and_group not in skipped]
@@ -145,6 +135,23 @@ def read_first_keys(
         keyless=Contender(None, weight=1, running=keyless_running, turn=positions[None].turn, turn_at=0),
         keyless_tasks=[task for task in ready_index.candidates_of(keyless_rows) if task.task_id not in tried],
     )
+
+
+def _round_robin_of(found: Iterable[Backlog], clock: int, keyless_turn: int) -> RoundRobin:
+    """Returns the queue's round robin with the keys that were read, and with the tasks that have no key."""
+    positions: dict[Key, Position] = {None: Position(keyless_turn, turn_at=0, weight=1)}
+    for backlog in found:
+        positions[backlog.key] = Position(backlog.turn, backlog.turn_at, backlog.gate.weight)
+    return RoundRobin(clock, positions)
+
+
+def _reopen_due_keys(ledger: Ledger, queue_id: str, found: Iterable[Backlog], capacity: Capacity) -> None:
+    """Makes the ledger reopen the *due* keys: those that are stored as closed until a time that has passed."""
+    now_us = ledger.tx.now_us
+    due = {backlog.key for backlog in found if backlogs.OPEN < backlog.opens_at <= now_us}  # `OPEN` is 0.
+    for key in due:
+        ledger.keys.of(queue_id, key)  # This marks the key as changed, so the flush recomputes its rows.
+    capacity.may_have_more |= len(due) >= _DUE_KEYS_MAX
 
 
 def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
@@ -190,7 +197,7 @@ def _backlogs_query(
     *,
     skips_empty: bool,
 ) -> Query:
-    """Selects the first open keys of each seek, the keys that are due, and the `changed` ones."""
+    """Selects the keys that are due to be reopened, the first open keys of each seek, and the `changed` keys."""
     select = (
         "SELECT backlog_ref, b.fairness_key, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
         f" {key_gates.KEY_COLUMNS} FROM orbit_key_backlog b{{}} LEFT JOIN orbit_fairness_key k"
@@ -257,8 +264,11 @@ def _backlogs_from(
 def _unwritten_backlogs(
     tx: Tx, queue_id: str, changes: Mapping[str, KeyChange], found: Mapping[tuple[str, Group], Backlog], clock: int
 ) -> list[Backlog]:
-    """Returns the backlogs, not stored yet, of the tasks to which this transaction has passed a resource key."""
-    # A task enters the lane KEYED when its resource key has a free permit for it.
+    """Returns the backlogs that this transaction has created, but not stored yet.
+
+    For example, a finish frees a resource key, and a task that waited for that key moves to the lane KEYED. The claim
+    in the same transaction must see the task, although its fairness key may have no row for that lane yet.
+    """
     opened = [(key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED]
     missing = [key_and_group for key_and_group in opened if key_and_group not in found]
     if not missing:
@@ -269,6 +279,7 @@ def _unwritten_backlogs(
         turn = key_choice.next_turn(clock, gate.weight)
         change = changes[key]
         known[key] = Backlog(None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after_change(gate, change))
+    # All backlogs of a key have the same turn and gate, so any known one serves as the model for a missing one.
     return [known[key]._replace(backlog_ref=None, group=group) for key, group in missing]
 
 

@@ -33,7 +33,10 @@ class Seek(NamedTuple):
 
 
 def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
-    """Returns the seeks to read, or None if it is cheaper to run the `seeks_query` first."""
+    """Returns the seeks to read, or None if there are so many that `seeks_query` should first find those with tasks.
+
+    With bookmarks, it is already known which seeks may have tasks, and only those are returned.
+    """
     queue_ids, lanes, refs = request.queue_ids, _lanes(request), request.claimant.handler_refs
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
     bookmarks = index_bookmarks.current()
@@ -50,19 +53,36 @@ def _lanes(request: ClaimRequest) -> list[int]:
 
 def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
     """Selects the seeks that have rows, in unpaused queues. They may include handlers that the session lacks."""
+    if tx.dialect.has_correlated_ranges:  # All engines except MySQL.
+        return _seeks_by_jumping(tx, request)
+    return _seeks_by_probing(tx, request)
+
+
+def _seeks_by_jumping(tx: Tx, request: ClaimRequest) -> Query:
+    """Builds a recursive query that jumps, in each queue and lane, from one handler with work to the next.
+
+    It begins with a made-up `ref` just below the session's lowest handler. The outer SELECT drops that row.
+    """
     lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
-    ready = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE state = 'READY'"
-    if tx.dialect.has_correlated_ranges:  # Except on MySQL, a recursive query can jump to the next handler with work.
-        lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in _lanes(request))
-        sql = (
-            f"SELECT * FROM (WITH RECURSIVE s AS (SELECT queue_id, lane, CAST({lowest - 1} AS bigint) AS ref"
-            f" FROM orbit_queue, ({lanes}) lanes WHERE queue_id IN ({placeholders(request.queue_ids)}) AND NOT paused"
-            f" UNION ALL SELECT queue_id, lane, (SELECT handler_ref {ready} AND queue_id = s.queue_id AND lane = s.lane"
-            f" AND handler_ref BETWEEN s.ref + 1 AND {highest} ORDER BY handler_ref LIMIT 1)"
-            f" FROM s WHERE ref < {highest}) SELECT * FROM s) seeks WHERE ref >= {lowest}"
-        )
-        return sql, list(request.queue_ids)
-    # This probes the handlers between the first and the last with work. GROUP BY would scan if the statistics are old.
+    ready = _ready_tasks_sql(tx)
+    lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in _lanes(request))
+    sql = (
+        f"SELECT * FROM (WITH RECURSIVE s AS (SELECT queue_id, lane, CAST({lowest - 1} AS bigint) AS ref"
+        f" FROM orbit_queue, ({lanes}) lanes WHERE queue_id IN ({placeholders(request.queue_ids)}) AND NOT paused"
+        f" UNION ALL SELECT queue_id, lane, (SELECT handler_ref {ready} AND queue_id = s.queue_id AND lane = s.lane"
+        f" AND handler_ref BETWEEN s.ref + 1 AND {highest} ORDER BY handler_ref LIMIT 1)"
+        f" FROM s WHERE ref < {highest}) SELECT * FROM s) seeks WHERE ref >= {lowest}"
+    )
+    return sql, list(request.queue_ids)
+
+
+def _seeks_by_probing(tx: Tx, request: ClaimRequest) -> Query:
+    """Builds a query that finds the lowest and the highest handler with work, and tests each handler between them.
+
+    A GROUP BY would be simpler, but scans the whole queue if the statistics are old.
+    """
+    lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
+    ready = _ready_tasks_sql(tx)
     selects: list[str] = []
     params: list[str] = []
     for queue_id, lane in product(request.queue_ids, _lanes(request)):
@@ -76,6 +96,10 @@ def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
         )
         params += [queue_id] * 4  # one for the queue's row, and one for each of the three subqueries
     return tx.dialect.union_all(selects), params
+
+
+def _ready_tasks_sql(tx: Tx) -> str:
+    return f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE state = 'READY'"
 
 
 def rows_query(
@@ -106,6 +130,7 @@ def rows_query(
     params: list[Any] = []
     for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
         first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
+        # `for_each` repeats the SELECT for each start, and fills the `{names}` in it with that start's values.
         sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
         # Merging the seeks in the database saves sending the extra rows of each. SQLite has a single writer, so its
         # claims never compete, and read no spares.

@@ -1,10 +1,11 @@
 """Locks the tasks that a claim has chosen, and assigns them to the worker session. `selection.py` calls both steps.
 
-A `Line` is the chosen tasks followed by their replacements, in case other claims have locked some. A request has a
-*starter* if its worker runs offers at once, so that the claim may start a task instead of only reserving it.
+Another claim may have locked a chosen task in the meantime. So `lock_tasks` gets a `Line`: the chosen tasks, followed
+by replacements. It locks the first free ones.
 
-`Grants` has the credentials that the transaction has already read. A *resource key* limits how many tasks use one
-resource at once. `CrashIsolation` keeps apart the tasks that may have killed a worker.
+`assign_tasks` then checks each locked task for what the index cannot show, such as its deadline and its resource key.
+A task that passes becomes RESERVED. If the worker runs its offers at once, the request has a `starter`, and a task that
+is safe to retry can become RUNNING instead.
 """
 
 from collections.abc import Sequence
@@ -53,17 +54,11 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
     wanted = [([candidate.task_id for candidate in line.candidates], line.wanted) for line in lines]
     # Each statement locks the first `count` tasks of its line that are claimable and not locked by others.
     locks = [tx.dialect.lock_first(columns, "orbit_task", "task_id", line, claimable, count) for line, count in wanted]
-    credential_id = "" if request.starter is None else request.starter.credential_id
-    if credential_id and credential_id not in grants.consumers:
-        *results, principal_rows = tx.queries(*locks, principal_query(tx, credential_id))
-        consumer = authorized_consumer(tx, principal_rows)
-    else:
-        results = tx.queries(*locks)
-        consumer = grants.consumers.get(credential_id)
+    results, consumer = _send_with_credential(tx, locks, request.starter, grants)
 
-    locked = LockedCandidates([], consumer, [])
+    locked = LockedCandidates(unassigned=[], consumer=consumer, passed=[])
     for (task_ids, count), rows in zip(wanted, results, strict=True):
-        # Since the gates were read, an attempt may have ended or a deadline may have passed. So the transaction's
+        # Since the limits were read, an attempt may have ended or a deadline may have passed. So the transaction's
         # clock is set again, to the time at which the rows were locked.
         tx.set_now(max((now_us for now_us, *_ in rows), default=0), again=True)
         offers = {offer.task.task_id: offer for offer in map(_offer_from, rows)}
@@ -75,6 +70,18 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
             elif offers or len(rows) < count:
                 locked.passed.append(task_id)
     return locked
+
+
+def _send_with_credential(
+    tx: Tx, queries: Sequence[tuple[str, Sequence[Any]]], starter: Starter | None, grants: Grants
+) -> tuple[Sequence[Sequence[tuple[Any, ...]]], Principal | None]:
+    """Returns the rows of the queries, and the starter's principal if it may consume tasks. Takes one round trip."""
+    credential_id = "" if starter is None else starter.credential_id
+    must_read_credential = bool(credential_id) and credential_id not in grants.consumers
+    if not must_read_credential:
+        return tx.queries(*queries), grants.consumers.get(credential_id)
+    *results, principal_rows = tx.queries(*queries, principal_query(tx, credential_id))
+    return results, authorized_consumer(tx, principal_rows)
 
 
 def _offer_from(row: Sequence[Any]) -> Offer:
@@ -150,12 +157,16 @@ def assign_tasks(
         if task.task_id in too_early:
             isolation.postpone(task)
             continue
-        # A fairness key is *slow* if its latest task on this worker was slow, and its further tasks may not be
-        # prefetched. A line's replacement can be such a task. The claim then stops, so that no later task overtakes it.
+        # The tasks of a fairness key that runs slowly on this worker may not be prefetched. Such a task was not chosen,
+        # but it can have replaced one. The claim then stops, so that no later task overtakes it.
         if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
-        if not capacity.is_open(task.queue_id) or not isolation.admit(task) or not permits.acquire(task):
+        if not capacity.is_open(task.queue_id):
+            continue
+        if not isolation.admit(task):  # Tasks that may have killed a worker are kept apart.
+            continue
+        if not permits.acquire(task):
             continue
         starter = request.starter if _may_start(task, request, locked.consumer, capacity) else None
         _assign(ledger, task, request.claimant.session_id, starter)
@@ -169,8 +180,8 @@ def assign_tasks(
 def _waiting_for_other_runs(tx: Tx, offers: Sequence[Offer]) -> set[str]:
     """Returns the tasks that must wait for an earlier run, or for a task that has borrowed their unique key."""
     waiting = late_attempts.waiting_for_earlier_run(tx, [offer.task for offer in offers])
-    # A task that waits in a sequence lends its unique key to the replay of a failed task before it. Every task
-    # with a unique key is `is_exclusive`, so the others need no check.
+    # A task in a sequence may have lent its unique key to the replay of an earlier, failed task. It must then wait for
+    # that replay. Every task with a unique key is `is_exclusive`, so the others need no check.
     may_lend_key = [offer.task.task_id for offer in offers if offer.is_exclusive and offer.task.sequence_key]
     return waiting | borrowed_keys.lenders_that_must_wait(may_lend_key)
 

@@ -1,10 +1,8 @@
 """The steps of a claim's rounds, and what it remembers between them. `claims.py` runs the steps.
 
-A round chooses among the candidates, locks them and assigns them to the worker. A task is *tried* once the claim has
-locked or refused it, and *passed* if another transaction had it. *Spares* replace the passed ones (`lookahead.py`).
-
-*Crash isolation* keeps apart the tasks that may have killed a worker, by postponing them. A *slow key* is a fairness
-key whose latest task on this worker was slow. Once it has a slot, its tasks may not be prefetched.
+In each round, `take` chooses among the candidates, locks them and assigns them to the worker. Two things can leave the
+claim short. A task that it has locked (*tried*) can turn out to be expired or blocked. And another transaction can have
+locked a task first, which the claim has then *passed*. `read_again` leaves both kinds out of the next round.
 """
 
 from collections.abc import Sequence
@@ -69,10 +67,10 @@ class Selection:
             self._left_to_others = True
 
     def postpone_for_crash_isolation(self) -> bool:
-        """Postpones the next tasks that crash isolation refuses, and returns whether there were any.
+        """Postpones the next tasks that must not run on this worker, and returns whether there were any.
 
-        It acts only after this claim has postponed one such task. Hundreds may follow that one, and a claim for one
-        slot would otherwise need a round for each.
+        Crash isolation keeps apart the tasks that may have killed a worker. This method acts only after the claim has
+        postponed one such task. Hundreds may follow that one, and a claim for one slot would need a round for each.
         """
         if not self._isolation.postponed_any:
             return False
@@ -109,8 +107,9 @@ class Selection:
         fairness, passed = self._capacity.fairness, self._capacity.contention.passed
         if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
             return True
-        # `needs_free_slot` means that the choice stopped before a slow key's task. The claim has got that far if it
-        # took all it chose, or if the replacements for passed tasks have filled the free slots.
+        # A fairness key is *slow* if its latest task on this worker ran long. Its tasks may not be prefetched, and
+        # `needs_free_slot` means that the choice stopped before such a task. Another round would stop there too. The
+        # claim has got that far if it took all it chose, or if replacements for passed tasks filled the free slots.
         has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
         return fairness.needs_free_slot and has_reached_slow_key
 
@@ -136,7 +135,10 @@ class Selection:
         return self._request.allocate(candidates, limit, capacity.weights, capacity.urgent_left)
 
     def _lock_with_spares(self, chosen: Sequence[Candidate], candidates: Sequence[Candidate]) -> LockedCandidates:
-        """Locks the chosen tasks. If others have some, spares replace them, and the next read has more spares."""
+        """Locks the chosen tasks. If others have locked some, *spares* replace them: further candidates.
+
+        The more tasks were locked by others, the more spares the next read includes.
+        """
         contention = self._capacity.contention
         spares = contention.spares - len(contention.passed)
         locked = self._lock(lookahead.lines(chosen, candidates, self._capacity, spares))

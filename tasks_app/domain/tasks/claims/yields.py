@@ -56,8 +56,10 @@ def _yield_in(
         # A released reservation frees a permit of its queue, which another task of that queue can use.
         if row.queue_id in room:
             room[row.queue_id] += 1
-    urgent = _claimable_together(candidates, room)
-    chosen = choose(reserved, urgent, min_delta=settings.ORBIT.yield_min_delta, free_urgent_slots=free_urgent_slots)
+    waiting_priorities = _claimable_together(candidates, room)
+    chosen = choose(
+        reserved, waiting_priorities, min_delta=settings.ORBIT.yield_min_delta, free_urgent_slots=free_urgent_slots
+    )
     ledger = Ledger(tx)
     for row in chosen:
         _yield_one(ledger, row)
@@ -114,16 +116,16 @@ def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -
 
     For example, five tasks of a queue or resource key with one free permit cause one yield, not five.
     """
-    # `permits` maps each task with a resource key to (the key, its free permits), so `free` has those by key.
+    # `permits` maps each task with a resource key to a pair: the key, and its free permits.
     permits = resource_keys.wanted_permits([candidate.task_id for candidate in candidates])
-    free = dict(permits.values())
+    free_by_key = dict(permits.values())
     priorities: list[int] = []
     for candidate in candidates:
         resource_ref, _ = permits.get(candidate.task_id, (None, 0))
-        if room[candidate.queue_id] < 1 or (resource_ref is not None and free[resource_ref] < 1):
+        if room[candidate.queue_id] < 1 or (resource_ref is not None and free_by_key[resource_ref] < 1):
             continue
         room[candidate.queue_id] -= 1
         if resource_ref is not None:
-            free[resource_ref] -= 1
+            free_by_key[resource_ref] -= 1
         priorities.append(-candidate.tier)  # Under STRICT, the tier is the negated priority.
     return priorities

@@ -1,12 +1,11 @@
 """Cancels the tasks that match a filter, page by page, for the HTTP API. Every function here is safe to repeat.
 
-A cancel makes two passes over the matches (docs/internals/decisions/cancels.md). The first *defers* the tasks whose end
-would let another matching task start, such as running ones. The second cancels those. The client's cursor has a
-`Position`, which says where in which pass to continue.
+Canceling one task can let another one start: for example, a running task frees a permit. A task that is about to be
+canceled could then run. So a cancel makes two passes over the matches (docs/internals/decisions/cancels.md). The first
+*defers* the tasks whose end would let another start, and the second cancels those.
 
-A `Cancel` says how to cancel one task. Its `Outcome` is CANCELED, REQUESTED (the worker was asked to stop), SKIPPED
-(not cancelable), REFUSED (a descendant is outside the principal's scope), DEFERRED (left to the second pass) or
-UNFINISHED (the time ran out, so the cancel must be repeated). `is_over()` says whether the request's time has run out.
+Each request handles one page, and stops early once `is_over()` says that its time has run out. The client's cursor has
+a `Position`, which says where in which pass to continue. `workflows/trees.py` cancels the tasks of a page.
 """
 
 import json
@@ -37,6 +36,7 @@ PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
 TRANSACTION_TASKS_MAX: Final = 50
 _SEPARATOR: Final = "~"
+# UNFINISHED means that the time ran out, and REFUSED that a descendant is outside the principal's scope.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
 # The events with which a task stops running without having been canceled.
 _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
@@ -48,7 +48,7 @@ class Position(NamedTuple):
     after: str | None = None  # the last task that the current pass has handled
     deferred_since: int | None = None  # the time at which the first page that needs a second pass began
     is_second_pass: bool = False
-    deferred_after: str | None = None  # where the second pass begins
+    deferred_after: str | None = None  # the second pass begins after this task; None for the very start
 
     def encode(self, wanted: TaskFilter) -> str | None:
         """Returns the position for a cursor.
@@ -91,7 +91,7 @@ def cancel_page(
     cancel = replace(cancel, is_final=start.is_second_pass)
     done, rest = _cancel_next(principal, _cancelable(wanted), cancel, start, is_over)
     if start.is_second_pass:
-        for task_id in done.task_ids(Outcome.UNFINISHED):
+        for task_id in done.task_ids(Outcome.UNFINISHED):  # The next request finds these again.
             del done.outcomes[task_id]
         if rest is None and start.deferred_since is not None:
             done.descendants += _cancel_orphans(principal, wanted, cancel, ended_since=start.deferred_since)
@@ -103,6 +103,27 @@ def cancel_page(
     # A task may start, submit children and end before the first pass reaches it. A cancel of whole trees must cover
     # those children, and only the second pass looks for them (`_cancel_orphans`).
     needs_second_pass = bool(deferred) or cancel.covers_tree
+    following = _position_after_first_pass_page(start, rest, began_at, needs_second_pass=needs_second_pass)
+    if following is None or not following.is_second_pass:
+        return done, following
+
+    is_only_page = start == Position()
+    if not is_only_page or is_over():
+        return done, following
+    # A cancel that fits into one page makes both passes in one request.
+    second, rest = cancel_page(principal, wanted, cancel, following, is_over=is_over)
+    done.update(second)
+    return done, rest
+
+
+def _position_after_first_pass_page(
+    start: Position, rest: Position | None, began_at: int, *, needs_second_pass: bool
+) -> Position | None:
+    """Returns where to continue after a page of the first pass: in that pass, in the second, or nowhere (None).
+
+    The page began at the position `start` and the time `began_at`. `rest` is None if it was the last of its pass.
+    The second pass begins at the first page that needs it.
+    """
     if start.deferred_since is None:
         deferred_since = began_at if needs_second_pass else None
         deferred_after = start.after
@@ -110,18 +131,10 @@ def cancel_page(
         deferred_since = start.deferred_since
         deferred_after = start.deferred_after
     if rest is not None:
-        return done, Position(rest.after, deferred_since, deferred_after=deferred_after)
+        return Position(rest.after, deferred_since, deferred_after=deferred_after)
     if deferred_since is None:
-        return done, None
-
-    second_pass = Position(deferred_after, deferred_since, is_second_pass=True)
-    is_only_page = start == Position()
-    if not is_only_page or is_over():
-        return done, second_pass
-    # A cancel that fits into one page makes both passes in one request.
-    second, rest = cancel_page(principal, wanted, cancel, second_pass, is_over=is_over)
-    done.update(second)
-    return done, rest
+        return None
+    return Position(deferred_after, deferred_since, is_second_pass=True)
 
 
 def _cancel_next(
@@ -149,7 +162,8 @@ def _cancel_next(
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:
-        if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):  # It will match again, and is counted then.
+        # The next page begins before this task. Unless the task was canceled, it matches again, and is counted then.
+        if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):
             done.outcomes[task_id] = Outcome.UNFINISHED
     return done, start._replace(after=handled[-1] if handled else start.after)
 
@@ -159,7 +173,8 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
 
     Returns how many it has canceled. The filter no longer finds such parents, so their events are searched.
     """
-    if cancel.scope is Scope.TASK or (wanted.states and TaskState.RUNNING not in wanted.states):
+    covers_running_tasks = not wanted.states or TaskState.RUNNING in wanted.states
+    if cancel.scope is Scope.TASK or not covers_running_tasks:
         return 0
     is_parent = Exists(Child.objects.filter(parent_id=OuterRef("task_id")))
     was_asked_to_stop = Exists(Task.objects.filter(pk=OuterRef("task_id"), cancel_requested_at__isnull=False))

@@ -97,6 +97,7 @@ def replay(
         audit_data["steps_discarded"] = "all"
 
     def earlier_receipt(otherwise: OrbitError) -> Receipt:
+        """Returns the receipt if this request is a repeat of one that succeeded. If not, raises `otherwise`."""
         receipt = find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
         if receipt is None:
             raise otherwise
@@ -116,13 +117,15 @@ def replay(
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
 
     def inherit(tx: Tx, task: TaskView) -> None:
-        if steps_status:  # `Steps.NONE` is 0.
+        """Gives the new task the original's steps, signals and parent."""
+        if steps_status != Steps.NONE:
             copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
         _inherit_parent(tx, source_id, task.task_id)
 
-    # `accept` calls `before_insert` and `after_insert` in its transaction. `if_held` applies if another task has the
-    # unique key. After a restore from a backup, a special fencing token marks the tasks that may already have run.
-    # `token_of_replay` returns that mark if the replay is in doubt too, and otherwise the usual 0.
+    def mark_source(tx: Tx, task: TaskView) -> None:
+        _mark_replayed(tx, principal, source, task, revision, author, reason, audit_data)
+
+    # `accept` calls `before_insert` and `after_insert` in its transaction.
     submission = Submission(
         key=key,
         request=request,
@@ -136,13 +139,11 @@ def replay(
         replayed_tags=decode_tags(source.tags),
         origin=origin_of(source_id, source.origin),
         traceparent=traceparent,
-        before_insert=lambda tx, task: _mark_replayed(
-            tx, principal, source, task, revision, author, reason, audit_data
-        ),
+        before_insert=mark_source,
         after_insert=inherit,
         handler_ref=handler_ref,
-        fencing_token=restored.token_of_replay(source),
-        if_held=IfHeld.REFUSE,
+        fencing_token=restored.token_of_replay(source),  # 0, unless the work may have been done before a restore
+        if_held=IfHeld.REFUSE,  # if another task has the unique key
         resumes_sequence=sequences.halts(source),
     )
     try:
@@ -210,6 +211,7 @@ def _expires_in_ms(task: Task) -> int | None:
 
 
 def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
+    """Locks a task and its parent, if it has one. Returns the rows by task ID."""
     parent_ids = Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)
     return lock(tx, [task_id, *parent_ids])
 
@@ -254,8 +256,9 @@ def _mark_replayed(
     if row.is_sensitive and not Task.objects.filter(task_id=row.task_id, erased_at=None).exists():
         message = "the task cannot be replayed, because its sensitive payload was erased"
         raise errors.FailedPrecondition.about("task_id", "was erased", message)
-    # The replay becomes a child of an unfinished parent, which then waits for it.
-    if any(member.state not in FINAL_STATES and not principal.in_scope(member.queue_id) for member in family.values()):
+    # An unfinished parent gets the replay as a child and waits for it, so the principal must have access to the parent.
+    unfinished = [member for member in family.values() if member.state not in FINAL_STATES]
+    if not all(principal.in_scope(member.queue_id) for member in unfinished):
         message = "the task has an unfinished parent in a queue outside the credential's scope"
         raise errors.PermissionDenied.about("task_id", "has a parent outside the credential's scope", message)
     ledger = Ledger(tx)
@@ -290,8 +293,10 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
 
     def run(tx: Tx) -> None:
         new_id = Task.objects.filter(task_id=source_id).values_list("replayed_as", flat=True).first()
-        rows = {} if new_id is None else lock(tx, [source_id, new_id])
-        source, new = rows.get(source_id), rows.get(new_id or "")
+        if new_id is None:
+            raise errors.FailedPrecondition("the task was not replayed")
+        rows = lock(tx, [source_id, new_id])
+        source, new = rows.get(source_id), rows.get(new_id)
         if source is None or new is None or source.namespace_id != principal.namespace_id:
             raise errors.FailedPrecondition("the task was not replayed")
         principal.require_queue(source.queue_id)
@@ -308,7 +313,8 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         ledger = Ledger(tx)
         add_cancel(ledger, new, reason=UNDONE_REPLAY, actor=actor)
         ledger.flush()
-        Failure.objects.filter(pk=new.task_id).delete()  # The original's failure stands, and has been reported.
+        # The cancel must not trigger `on_failure`, which has already been told of the original's failure.
+        Failure.objects.filter(pk=new.task_id).delete()
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
         ledger.flush()
 
@@ -329,7 +335,8 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
         if row.replayed_as is not None:
             message = "the task was replayed, so it is no longer a dead letter"
             raise errors.FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
-        if Task.objects.filter(task_id=task_id, dismissed_at=None).exists():
+        is_undismissed = Task.objects.filter(task_id=task_id, dismissed_at=None).exists()
+        if is_undismissed:
             require_revision(row, revision)
             ledger = Ledger(tx)
             ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
@@ -461,7 +468,11 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
 
 
 def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:
-    """Puts matching descendants before their parents. The limit applies afterwards, so it cuts off parents first."""
+    """Adds the matching descendants of the `oldest` tasks, each before its parent, up to the limit.
+
+    A replayed parent reads the outcomes of its children, so those are replayed first. If the limit is reached within a
+    family, the parent is left out.
+    """
     selection: dict[str, None] = {}  # an ordered set
     for parents in in_batches(oldest, _FAMILIES_PER_READ):
         for batch in in_batches(children_first(tx, parents)):

@@ -4,9 +4,9 @@ This is the server's side of `on_failure`. A *watch* is a row that asks for one 
 worker renews it. Workers poll with `watch`, and call `confirm` for the failures that they have handled. The ledger
 records failures with `record_statement`, in the transaction that ends the task.
 
-Servers of older versions record none. While one runs, `watch` searches the events for what they left out. A watch is
-*complete until* a time if none of its failures before that time is missing. The next search starts there. That time
-has no column: it is the watch's `expires_at` minus `_LIFETIME`.
+Servers of older versions record no failures. If one has run, `watch` searches the events for what it left out. Each
+search must continue where the last one stopped. That time has no column of its own: a search that has reached time T
+sets the watch's `expires_at` to T + `_LIFETIME`, and `_complete_until` subtracts `_LIFETIME` again.
 """
 
 import json
@@ -37,7 +37,7 @@ _RENEWAL_INTERVAL: Final = timedelta(hours=1)
 _LIFETIME: Final = WATCH_PERIOD + _RENEWAL_INTERVAL
 _COMMIT_LAG: Final = timedelta(seconds=2 * TRANSACTION_SECONDS_MAX)  # the longest from an event's time to its commit
 _ID_LEAD: Final = timedelta(seconds=2)  # IDs begin with a time, which can be this far ahead of the clock.
-_EVENTS_MAX: Final = 50_000  # that one request searches; the limit does not apply to the last `_COMMIT_LAG`
+_EVENTS_MAX: Final = 50_000  # per request; the events of the last `_COMMIT_LAG` are searched however many they are
 CONFIRMED: Final = 2**62  # the `watch_id` of a confirmed failure that a search must not record again
 UNDONE_REPLAY: Final = "the replay was undone"  # the reason of a cancel that is no failure
 
@@ -51,11 +51,12 @@ def watch(principal: Principal, handlers: Collection[str], *, after: str | None 
     current = [watch_row for watch_row in active if watch_row.expires_at >= now + WATCH_PERIOD]
     if active and _may_lack_failures(active, now):
         _catch_up(principal.namespace_id, active, now)
-        current = active  # `_catch_up` has renewed them as far as it searched. Renewing further would skip failures.
+        current = active  # `_catch_up` has set their expiry. A later one would make the next search skip events.
     watch_ids = [watch_row.pk for watch_row in current]
     outdated = set(handlers) - {watch_row.handler for watch_row in current}
     if outdated:
-        run_idempotent_transaction(partial(_renew, principal.namespace_id, outdated, from_datetime(now + _LIFETIME)))
+        expires_at = from_datetime(now + _LIFETIME)
+        run_idempotent_transaction(partial(_renew, principal.namespace_id, outdated, expires_at))
         watch_ids = list(watches.values_list("pk", flat=True))
     failures = Failure.objects.filter(watch_id__in=watch_ids)
     if after is not None:
@@ -82,12 +83,12 @@ def _complete_until(watch_row: FailureWatch) -> datetime:
 
 
 def _catch_up(namespace_id: str, watches: Collection[FailureWatch], now: datetime) -> None:
-    """Records the failures that older servers have left out, and renews the watches as far as it has searched."""
+    """Records the failures that older servers have left out, and stores in the watches where the search ended."""
     since = min(map(_complete_until, watches))
     events = using_index(Event.objects.filter(pk__gte=ids.id_floor(from_datetime(since))), PRIMARY).order_by("pk")
     complete_until = now - _COMMIT_LAG
     # If there are too many events, this request stops at the time of the first one beyond the limit.
-    first_beyond_limit = events.values_list("created_at", flat=True)[_EVENTS_MAX : _EVENTS_MAX + 1]
+    first_beyond_limit = events.values_list("created_at", flat=True)[_EVENTS_MAX : _EVENTS_MAX + 1]  # 0 or 1 row
     for created_at in first_beyond_limit:
         if since < created_at < complete_until:
             complete_until = created_at

@@ -1,10 +1,11 @@
-"""Keeps a task that may have run before a restore from repeating work that must not be done twice.
+"""Keeps a task from repeating work whose record was lost when the database was restored from a backup.
 
-Orbit cannot tell beforehand whether a task that is safe to repeat has steps or children that must not run twice. So
-it lets the task run, and asks about each of them when the task reaches it.
+A task that is unfinished in the backup may have run afterwards. The *recovery* that follows a restore marks each task
+that may have run: it raises the task's fencing token to the current time. `may_have_run` recognizes such a token.
 
-The *recovery* that follows a restore marks each task that may have run: it raises the task's fencing token to the
-current time. `may_have_run` recognizes such a token.
+A marked task that must not run twice becomes UNKNOWN (`make_unknown`). One that is safe to repeat runs again. It may
+have steps or children that must not run twice, but Orbit cannot know that beforehand. So Orbit asks about each of them
+when the task reaches it.
 """
 
 from typing import Final
@@ -51,7 +52,8 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
 
 def _is_looking_for_completion_record(row: TaskRow) -> bool:
     """Whether an open inquiry asks a worker for the record that an atomic task commits together with its work."""
-    # An inquiry with an `ending` decides between that ending and SUCCEEDED. One without a `due_at` is closed.
+    # A RESTORED inquiry looks for the record only if it has an `ending`: the state that the task gets if there is no
+    # record. An inquiry is open while it has a `due_at`.
     seeks_record = Q(kind=InquiryKind.ATOMIC) | Q(kind=InquiryKind.RESTORED, ending__isnull=False)
     return Inquiry.objects.filter(seeks_record, pk=row.task_id, due_at__isnull=False).exists()
 

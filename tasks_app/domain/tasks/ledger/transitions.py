@@ -3,18 +3,17 @@
 Callers decide on the new state and call `Ledger.move`. The ledger collects the updates, events, attempts, permits and
 counters of all tasks in the transaction, and writes them in the documented lock order:
 
-    tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> parts -> applications
+    tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> count parts -> applications
 
-The rows of fairness keys are protected by the lock on their queue's row. Changes to their order may be deferred.
+The rows of fairness keys are protected by the lock on their queue's row. Changes that only reorder the keys may be
+written by a later transaction (`fairness/deferred.py`).
 
 One statement updates all tasks, guarded by id, expected state and fencing token. If it matches fewer rows than were
 locked, the whole transaction is rolled back.
 
-A *permit* is one place under a concurrency limit: that of an application, a queue or a resource key.
-
-*Parts* are count parts. The LEASED states are RESERVED and RUNNING, and both count as running. The REPLAYABLE states
-are FAILED, EXPIRED and CANCELED. Claims read the lanes OPEN and KEYED, but not HELD (the task waits for its resource
-key), YIELDED (it is hidden until `visible_at`) or BACK_OFF (it waits for a retry).
+A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued. Only
+the last flush writes the counters of queues and applications. There, the `LEASED` states, RESERVED and RUNNING, both
+count as running.
 """
 
 import json
@@ -81,13 +80,13 @@ class Ledger:
 
     def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
         self.tx = tx
-        self.retry_priorities: dict[str, str | None] = {}  # by queue, as far as they have been read
-        self._checks_limits = checks_limits
-        self._queues: dict[str, tuple[int, int]] = {}  # change of unfinished and of running tasks
+        self.retry_priorities: dict[str, str | None] = {}  # by queue; a cache that `finishing.py` fills and reads
+        self._checks_limits = checks_limits  # False for submissions that ignore the quotas
+        self._queues: dict[str, tuple[int, int]] = {}  # by ID: the changes to the counts (unfinished, running)
         self._applications: dict[str, tuple[int, int]] = {}
         self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
         self.keys = KeyChanges()  # of fairness keys
-        self.holds = Holds()
+        self.holds = Holds()  # the holds that snoozing tasks have asked for
         self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
         self._reset()
 
@@ -219,7 +218,7 @@ class Ledger:
         )
 
     def note_attempt(self, attempt_id: str, **columns: Any) -> None:
-        """Changes columns of a RUNNING attempt."""
+        """Changes columns of a RUNNING attempt. Attempts that change the same columns share one statement."""
         self._attempts[tuple(columns)][attempt_id] = columns
 
     def hint(self, hint: Hint) -> None:
@@ -311,7 +310,7 @@ class Ledger:
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
 
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
-        """Runs the writes, which begin with the guarded update, and then updates the keys and the counters.
+        """Runs the writes, which begin with the tasks' guarded update, and then updates the keys and the counters.
 
         This is usually one round trip. Resource keys and fairness keys can need more, because they are read under their
         lock after the tasks have moved.
@@ -320,7 +319,7 @@ class Ledger:
         if self._resources:
             self._check_guards(self.tx.script(writes))
             self.keys.note_opened(resource_keys.update_permits(self.tx, self._resources))
-            writes = []
+            writes = []  # They have been sent.
         if is_last and self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
         parts = count_parts.this_process.parts_in(queues)
@@ -339,14 +338,20 @@ class Ledger:
 
         Returns row counts that begin with those of `writes` and end with those of `counters`.
         """
-        # Changes that only reorder keys without limits are kept in memory. Each `apply` first runs `after`.
+        # Changes that only reorder keys without limits are kept in memory. Both `apply` functions run the statements
+        # in `after` first, and their own after those.
         if deferred.is_possible(self.tx, self.keys, parts):
             return deferred.apply(self.tx, self.keys, after=[*writes, *counters])
-        if self.keys.only_free_slots and all(map(self.running_change, self.keys.queues)) and not parts:
-            # The counters go first, because they lock the same queues. That usually saves the second round trip.
+        # The keys' rows may be changed only under their queue's lock. If the counter updates take that lock anyway, a
+        # transaction that only ends attempts can send them first. That usually saves the second round trip.
+        if self.keys.only_free_slots and self._counters_lock_queues_of_keys(parts):
             return ended_attempts.apply(self.tx, self.keys, after=[*writes, *counters])
         row_counts, key_writes = backlogs.recompute(self.tx, self.keys, task_writes=writes, also_lock=self._queues)
         return row_counts + self.tx.script([*key_writes, *counters])
+
+    def _counters_lock_queues_of_keys(self, parts: Collection[str]) -> bool:
+        """Whether the counter updates lock the row of each queue with changed keys. Updates of count parts do not."""
+        return all(self.running_change(queue_id) != 0 for queue_id in self.keys.queues) and not parts
 
     def _check_guards(self, row_counts: list[int]) -> None:
         if self._updates and row_counts[0] != len(self._updates):
@@ -485,7 +490,8 @@ class Ledger:
         if task.resource_ref is None:
             return
         permits_taken = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
-        group = (task.queue_id, task.handler_ref) if TaskState.READY in (before, to) else None
+        starts_or_stops_waiting = TaskState.READY in (before, to)
+        group = (task.queue_id, task.handler_ref) if starts_or_stops_waiting else None
         self._resources.note(task.resource_ref, held=permits_taken, group=group)
         if to is TaskState.UNKNOWN:  # The task may still be running, so it gets a permit even if none is free.
             self._resources.forced[task.resource_ref] += permits_taken
@@ -511,7 +517,10 @@ class Ledger:
             self._note_if_claimable(task)
 
     def _note_if_claimable(self, task: TaskRow) -> None:
-        """Adds a READY task to its fairness key's backlog. `resource_keys.py` reports those with a resource key."""
+        """Adds a READY task to its fairness key's backlog.
+
+        A task with a resource key is not claimable yet. `resource_keys.py` reports it once the key has room for it.
+        """
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
@@ -536,7 +545,10 @@ def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | 
 
 
 def _ready_lane(task: TaskRow) -> Lane:
-    """Returns the lane in which a task becomes READY. `flush` moves it on to KEYED if its resource key has room."""
+    """Returns the lane in which a task becomes READY.
+
+    A task with a resource key begins in HELD, which claims do not read. `flush` moves it to KEYED if its key has room.
+    """
     return Lane.OPEN if task.resource_ref is None else Lane.HELD
 
 

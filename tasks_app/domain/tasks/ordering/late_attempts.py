@@ -1,15 +1,14 @@
 """Follows attempts that still run after their lease has expired, so that their work never runs twice at once.
 
-The worker keeps renewing such an attempt, and sends `finish` when it has ended. These renewals are refused, but each
-one moves the attempt's `runs_until` a lease period ahead. Until then, the attempt is *reported* as running. Claims
-postpone the retry or replay of a Celery task meanwhile, and a task in a sequence keeps its place
-(docs/internals/decisions/sequences.md).
+The worker keeps renewing such a *late attempt*, and sends `finish` when it has ended. These renewals are refused, but
+`note_renewals` moves the attempt's `runs_until` a lease period ahead for each. Until then, the attempt is *reported* as
+running. That has two effects (docs/internals/decisions/sequences.md):
 
-Most late attempts must stop at once. That of a Celery task which nothing would repeat or reconcile may continue
+- A claim postpones the retry or replay of a Celery task or of a task in a sequence (`waiting_for_earlier_run`).
+- A task in a sequence keeps its place, so that the next one does not start (`with_reported_run`).
+
+Most late attempts must stop at once. A Celery task may continue if nothing would repeat or reconcile its work
 (docs/internals/decisions/inquiries.md).
-
-`losses` counts a task's lost attempts. A task's *successor* here is whatever would run its work next: the task itself
-as a retry, or its replay. A *plain* Celery task is one that is not declared safe to repeat.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -83,9 +82,10 @@ def ended_statement(attempt_id: str) -> Query:
 
 
 def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks whose last attempt, or that of the task that they replay, may still be running.
+    """Returns the IDs of the tasks that must not start yet, because an earlier run of their work may still go on.
 
-    This applies to Celery tasks, and to the tasks of sequences.
+    For a retry, that run is the task's own lost attempt. For a replay, it is the lost attempt of the original. Only
+    Celery tasks and the tasks of sequences are checked.
     """
     repeated = [task for task in tasks if task.losses or task.replayed_from]
     in_sequences = [task for task in repeated if task.sequence_key is not None]
@@ -93,16 +93,16 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 
 def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks whose lost last attempt, or that of the task that they replay, is still reported."""
+    """Returns the IDs of the tasks whose earlier run (see `waiting_for_earlier_run`) is still being renewed."""
     successors = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
     reported = [attempt for attempt in _last_if_lost(successors) if is_still_reported(attempt, tx.now_us)]
     return {successors[attempt.task_id].task_id for attempt in reported}
 
 
 def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
-    """Returns the tasks by the ID under which their work last ran.
+    """Returns the tasks, each keyed by the ID of the task that last ran its work.
 
-    That is a task's own ID, or the ID of the original for a replay that has not started.
+    For a replay that has not started, the key is the original's ID. For any other task, it is the task's own ID.
     """
     by_last_run = {}
     for task in tasks:
@@ -114,7 +114,7 @@ def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
 
 
 def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the Celery tasks whose lost last attempt, or that of their original, may still be running.
+    """Returns the IDs of the Celery tasks whose earlier run may still go on.
 
     After an outage, a task can be retried or replayed before its worker has reconnected. So if no renewal of a lost
     attempt has arrived yet, the attempt is assumed to run for one more lease period.
@@ -153,7 +153,7 @@ def _last_if_lost(task_ids: Collection[str]) -> list[Attempt]:
 
 
 def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[Attempt]:
-    """Returns the last attempts of the tasks, as far as they are in one of the states."""
+    """Returns each task's last attempt, if that attempt is in one of the states."""
     last = Attempt.objects.filter(number=F("task__attempts"), state__in=states).defer(*_LARGE_COLUMNS)
     ordered = list(task_ids)
     batches = (ordered[start : start + _TASKS_PER_READ] for start in range(0, len(ordered), _TASKS_PER_READ))
@@ -172,7 +172,7 @@ def _can_be_reconciled(attempt: Attempt) -> bool:
 
 
 def _plain_celery_tasks(tasks: Sequence[TaskRow]) -> list[TaskRow]:
-    """Returns the Celery tasks that Orbit does not repeat after a lost lease."""
+    """Returns the Celery tasks that are not declared safe to repeat. Orbit does not retry them after a lost lease."""
     unsafe = [task for task in tasks if task.retry_mode != RetryMode.SAFE]
     if not unsafe:
         return []

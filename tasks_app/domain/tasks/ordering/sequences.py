@@ -40,7 +40,8 @@ KEEPS_PLACE_SQL: Final = (
     "(t.task_id IS NOT NULL AND (t.finished_at IS NULL OR (t.attention IS NOT NULL AND t.sequence_continues IS NULL)))"
 )
 
-recheck_expected: Final = threading.Event()  # set once this process has left a sequence to a recheck
+# Set when this process has given a sequence a `recheck_at`. The server's idle poll then runs the recheck job.
+recheck_expected: Final = threading.Event()
 
 
 @dataclass(slots=True)
@@ -126,7 +127,10 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[NewHead], list[Query]]:
 
 
 def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None, *, is_still_running: bool) -> None:
-    """Makes `place` the head in the unwritten row. `head` is its task, or None if that could not be locked."""
+    """Makes `place` the head in the unwritten row. `head` is its task, or None if that could not be locked.
+
+    `is_still_running` means that the task has ended, but a worker still runs its code.
+    """
     sequence.head_id = place.task_id
     sequence.head_position = place.position
     if is_still_running:
@@ -177,8 +181,8 @@ def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewH
     The unusual cases are left to the sweeps, which have the rules for them: a unique key whose canceled task still
     runs, a deadline that has passed, and a task that may have run before a restore.
     """
-    # `must_wait` has the heads whose unique key is that of a canceled task that is still running. A task that is
-    # accepted in that situation is given a delay, so only the heads with a `due_at` are checked.
+    # A head must wait while a canceled task with the same unique key is still running. A task that is accepted in that
+    # situation is given a delay, so only the heads with a `due_at` are checked.
     must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     new_heads = []
     for task, due_at in heads:

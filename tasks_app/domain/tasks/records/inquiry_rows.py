@@ -4,9 +4,13 @@ An *inquiry* asks a worker what became of an UNKNOWN task. The worker calls the 
 for the record that an atomic task commits with its work. `unknown/inquiries/` asks the workers and applies their
 answers.
 
-A worker *declares* for each handler whether it is atomic or has a reconcile function. An *open step* is one that must
-not run twice, and has begun without a known outcome. After a restore from a backup, the *recovery* raises the fencing
-token of each task that may have run since the backup to the current time. `may_have_run` recognizes such a token.
+An inquiry is opened in three situations:
+
+- A task becomes UNKNOWN, and its worker has *declared* that the handler has a reconcile function. The same holds for an
+  *open step*: one that must not run twice, and has begun without a known outcome (`open_if_declared`).
+- An atomic task is about to end without success, although an attempt may have committed (`kind_before_ending`).
+- The database was restored from a backup, and the task may have run after the backup (`is_needed_before_start`). The
+  *recovery* marks such a task by raising its fencing token to the current time, which `may_have_run` recognizes.
 """
 
 from collections.abc import Collection
@@ -106,8 +110,9 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
         return InquiryKind.ATOMIC
     if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:  # A task with steps is never atomic.
         return None
-    # A restore may have erased an atomic attempt that committed. The last known attempt shows whether the handler is
-    # atomic, but a "no" counts only if it ran after the restore. Otherwise RESTORED leaves the question to a worker.
+    # A restore may have erased an atomic attempt that committed, so it matters whether the handler is atomic. If the
+    # last known attempt was atomic, it is. If that attempt was not, but ran before the restore, the handler may have
+    # become atomic since. The kind RESTORED then leaves the question to a worker.
     last = Attempt.objects.filter(task_id=row.task_id, number=row.attempts).first()
     if last is not None and last.is_atomic:
         return InquiryKind.ATOMIC
@@ -137,8 +142,8 @@ def is_being_canceled(row: TaskRow) -> bool:
 def restart_wait(tx: Tx, row: TaskRow | None, ref: AttemptRef, *, is_running: bool = False) -> None:
     """Restarts the wait of an UNKNOWN task's inquiry, because a message has arrived from one of its ended attempts.
 
-    That attempt may have sent a request to another system just now, so it is too early to ask what happened.
-    The wait is the time after `heard_at` during which an answer of "not done" is not trusted. With `is_running`, the
+    That attempt may have sent a request to another system just now, and the request may still be on its way. So an
+    answer of "not done" is not trusted until some time after `heard_at`, which is set to now. With `is_running`, the
     attempt also counts as running for another lease.
     """
     if row is not None and row.state is TaskState.UNKNOWN and row.namespace_id == ref.namespace_id:

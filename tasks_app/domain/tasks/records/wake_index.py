@@ -18,11 +18,12 @@ def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
 
 def next_due_sql(tx: Tx, within_us: int) -> str:
     """Returns a query for the first `wake_at`. It may give NULL if that is more than `within_us` away."""
-    start = after_bookmark()
+    bookmark_condition = after_bookmark()  # empty without a bookmark
     # While there is a bookmark, the range needs an end too: the leases and deadlines of ended tasks have left dead rows
     # with future times.
-    until = f"(SELECT {tx.now_sql} + {within_us})" if start else str(_END_OF_TIME_US)
-    return f"SELECT MIN(at) FROM ({_earliest_sql(tx, f'wake_at <= {until}{start}')}) AS earliest"
+    until = f"(SELECT {tx.now_sql} + {within_us})" if bookmark_condition else str(_END_OF_TIME_US)
+    earliest = _earliest_sql(tx, f"wake_at <= {until}{bookmark_condition}")
+    return f"SELECT MIN(at) FROM ({earliest}) AS earliest"
 
 
 def after_bookmark() -> str:

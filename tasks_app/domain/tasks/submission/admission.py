@@ -104,8 +104,13 @@ def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> li
 def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[list[Outcome], list[NewTask]]:
     """Returns the outcomes of the first candidates, and the tasks to insert for them. Raises KeyTaken.
 
-    It stops at a candidate whose outcome depends on whether an earlier one commits: one that repeats an earlier key, or
-    that no longer fits a quota because of the earlier ones. It also stops at one behind a refusal in its sequence.
+    It stops early, and leaves the remaining candidates to another transaction, at a candidate that:
+
+    - repeats the idempotency key of an earlier candidate,
+    - no longer fits a quota because of the earlier candidates, or
+    - follows a refused candidate of its own sequence.
+
+    In the first two cases, the outcome depends on whether this transaction commits.
     """
     outcomes: list[Outcome] = []
     new_by_key: dict[str, NewTask] = {}
@@ -162,8 +167,8 @@ def _note_new_task(
         added = added_by_queue[task.queue_id], added_by_queue.total()
         if _quota_error(snapshot, submission, *added) is not None:
             return None
-        # `_quota_error` does not count the tasks that wait in a sequence for this task's ancestors, but the guarded
-        # counter updates do. If the task fits only without those tasks, `uses_sequence_room` lifts its quotas.
+        # `_quota_error` leaves out the tasks that wait in a sequence behind this task's ancestors (`sequence_room.py`).
+        # The guarded counter updates count every task, and might refuse this one. `uses_sequence_room` prevents that.
         if snapshot.queues[task.queue_id].quota_error(*added) is not None:
             submission = replace(submission, uses_sequence_room=True)
         added_by_queue[task.queue_id] += 1
@@ -236,7 +241,8 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
 
     A restore from a backup erases the record of recent work. The recovery marks each task that may have run in that
     time with a *raised* token: the time of the recovery in microseconds. A marked task may have made this submission
-    in the erased time too, so the new task inherits the mark.
+    in the erased time too, so the new task inherits the mark. The mark comes from the request's `restore_token`, or
+    else from the parent's row.
     """
     if submission.request.restore_token is not None:
         # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
@@ -315,13 +321,7 @@ def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) 
     if request.parent_task_id is None:
         return None
     parent = snapshot.parents.get(request.parent_task_id)
-    if (
-        parent is None
-        or parent.namespace_id != snapshot.principal.namespace_id
-        or parent.state is not TaskState.RUNNING
-        or str(parent.fencing_token) != request.parent_fencing_token
-        or not parent.has_lease(tx.now_us)
-    ):
+    if parent is None or not _runs_under_token(tx, snapshot.principal, parent, request):
         reason = "is not the current token of a running parent"
         message = "the parent is not running under this fencing token"
         raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
@@ -329,6 +329,16 @@ def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) 
         message = "the parent is a flow that is being canceled"
         raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
     return parent
+
+
+def _runs_under_token(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitRequest) -> bool:
+    """Whether the parent is the principal's, and runs with a valid lease under the token that the request names."""
+    return (
+        parent.namespace_id == principal.namespace_id
+        and parent.state is TaskState.RUNNING
+        and str(parent.fencing_token) == request.parent_fencing_token
+        and parent.has_lease(tx.now_us)
+    )
 
 
 def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None) -> int:

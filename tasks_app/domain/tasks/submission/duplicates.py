@@ -48,12 +48,12 @@ def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt |
 
 
 def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: Submission) -> bytes:
-    """Returns the submission's digest as it would have been when the record was written.
+    """Returns the digest to compare with the record's: the submission's own, or that of an equivalent request.
 
     A true repeat can have another digest than the first request, which must not count as a conflict:
 
     - Another release of the SDK derives a different unique key from the same arguments.
-    - The namespace's priority policy has changed, on which the digest of an omitted priority depends.
+    - The request has no priority. Its digest then depends on the namespace's priority policy, which has changed.
     - A parent has chosen another priority for its child, because that policy has changed.
     """
     request = submission.request

@@ -1,7 +1,10 @@
 """Builds and inserts the rows of the tasks that `admission.py` has admitted.
 
-The `References` are the integers that stand for handlers and resource keys in a task's row. They are unrelated to the
-column `reference`, the task's second ID.
+Each task adds an idempotency record, its own row, an event and an audit entry. The inserts are usually sent together
+with the ledger's counter updates, in one round trip. If a task must change its state on arrival, they are sent first.
+
+`References` has the integers that stand for handlers and resource keys in a task's row (`registry.py`). They are
+unrelated to the column `reference`, the task's second ID.
 """
 
 import json
@@ -52,10 +55,13 @@ class _Rows(NamedTuple):
 def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim: ImmediateClaim | None) -> None:
     """Inserts the tasks, cancels the debounced tasks that they replace, and runs their `after_insert` hooks.
 
+    With `claim`, the transaction also claims for a worker that is waiting, if there is one.
+
     Raises Unregistered at the first use of a handler or resource key, KeyTaken after a race for a debounce key,
     QueueFull, ApplicationFull and ClaimFailed.
     """
-    ledger = Ledger(tx, checks_limits=not all(new.submission.ignores_quotas for new in new_tasks))
+    all_ignore_quotas = all(new.submission.ignores_quotas for new in new_tasks)
+    ledger = Ledger(tx, checks_limits=not all_ignore_quotas)
     principal = snapshot.principal
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     added = _add_tasks(ledger, snapshot, new_tasks, references)
@@ -309,6 +315,7 @@ def _tier(principal: Principal, task: TaskView) -> int:
 
 
 def _handler_ref(new: NewTask, references: References) -> int:
+    """Returns the reference of the task's handler. A replay that inherits steps brings its own."""
     return new.submission.handler_ref or references.handlers[new.task.handler, new.task.handler_version]
 
 

@@ -1,4 +1,8 @@
-"""Reads the requests that Django projects store in their outboxes. They name a queue by its name or its id."""
+"""Turns a request that a Django project has stored in its outbox into a submission, or into the task of a plan.
+
+A stored request differs from that of the HTTP API in one member: it has `queue`, a name or an ID, instead of
+`queue_id`. This module replaces that member, and leaves the JSON text of the others unchanged.
+"""
 
 import json
 from collections.abc import Callable
@@ -57,11 +61,12 @@ def _as_object(members: dict[str, str]) -> str:
 
 def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
     """Returns the id of a queue, creating the queue if necessary. An unknown id never becomes a new queue's name."""
-    if name not in known and is_id(name):
+    if name in known:
+        return known[name]
+    if is_id(name):
         return name
-    if name not in known:
-        try:
-            known[name] = queues.create(principal, QueueSettings(name), actor=SYSTEM).queue_id
-        except AlreadyExists:  # `known` is out of date.
-            known.update(queues_by_name(principal.namespace_id))
+    try:
+        known[name] = queues.create(principal, QueueSettings(name), actor=SYSTEM).queue_id
+    except AlreadyExists:  # `known` is out of date.
+        known.update(queues_by_name(principal.namespace_id))
     return known[name]

@@ -1,8 +1,10 @@
-"""Keeps the tasks that wait in a sequence from filling the quota that the descendants of its first task need.
+"""Lets the first task of a sequence submit children, even if the tasks that wait behind it have filled the quota.
 
-The first task may need to submit children in order to finish. If the tasks that wait behind it had filled the quota, it
-could never finish, and the queue would stay full. So `admission.py` does not count the waiting tasks against a
-submission that descends from the first task. Their number is the submission's *room*.
+For example, a queue allows 100 unfinished tasks, and 99 wait behind the first task of a sequence. That task needs a
+child in order to finish. If the child were refused, the task could never finish, and the queue would stay full.
+
+So if a submission descends from the first task, `admission.py` does not count the waiting tasks against it. Their
+number is the submission's *room*.
 """
 
 from typing import NamedTuple
@@ -13,8 +15,8 @@ from tasks_app.domain.tasks.submission.values import Submission
 from tasks_app.models import Task
 from tasks_app.states import UNFINISHED, TaskState
 
-# The states of a task that may still need its children to finish. A failed task counts, because it can be replayed, and
-# its replay then reads the outcomes of its children's replays.
+# The states of a task that may still need its children to finish. FAILED is one of them: an operator recovers from a
+# failed child by replaying the child, and then the parent. The child's replay is a new submission, and needs room too.
 _MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}
 
 
@@ -34,14 +36,22 @@ class SequenceRoom:
 
     def of(self, submission: Submission) -> Room:
         """Returns the room for a submission. Runs no statement unless it is a child or the replay of one."""
+        # A replay names no parent in its request. `replayed_parent_id` is the parent of the task that it replays.
         parent_id = submission.request.parent_task_id or submission.replayed_parent_id
         if parent_id is None:
-            return Room(0, 0)
+            return Room(in_queue=0, in_application=0)
         if parent_id not in self._waiting:
-            self._waiting[parent_id] = [pair for sequence in _sequences_of(parent_id) for pair in self._count(sequence)]
+            self._waiting[parent_id] = self._count_behind_ancestors(parent_id)
         counts = self._waiting[parent_id]
         in_queue = sum(count for queue_id, count in counts if queue_id == submission.request.queue_id)
         return Room(in_queue, sum(count for _, count in counts))
+
+    def _count_behind_ancestors(self, parent_id: str) -> list[tuple[str, int]]:
+        """Returns the counts of `_count` for the sequences of a parent and of its ancestors, in one list."""
+        counts: list[tuple[str, int]] = []
+        for sequence in _sequences_of(parent_id):
+            counts += self._count(sequence)
+        return counts
 
     def _count(self, sequence: str) -> list[tuple[str, int]]:
         """Returns how many tasks of each queue wait behind the first task of the sequence."""
@@ -54,7 +64,10 @@ class SequenceRoom:
 
 
 def _sequences_of(parent_id: str) -> set[str]:
-    """Returns the IDs of the sequences of a task and of its ancestors, as far as they may wait for their children."""
+    """Returns the IDs of the sequences of a task and of its ancestors.
+
+    The search stops at the first task that has ended for good, because that task no longer waits for its descendants.
+    """
     found = set()
     ancestors = Task.objects.only("state", "namespace_id", "sequence_key", "parent_task_id")
     ancestor = ancestors.filter(pk=parent_id).first()

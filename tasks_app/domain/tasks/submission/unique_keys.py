@@ -1,16 +1,16 @@
-"""Keeps at most one unfinished task for each queue, handler and unique key.
+"""Keeps at most one unfinished task for each queue, handler and unique key (docs/internals/decisions/unique-keys.md).
 
-A submission whose key is held *joins* the task that holds it: it gets that task's receipt and adds no task. A submit
-locks the key's row and then reads the task that the row names. The task needs no lock, because a task that has ended
-never becomes unfinished again. See docs/internals/decisions/unique-keys.md.
+Each key has a row, which names the newest task with that key. `lock_unique_keys` locks the rows and reads those tasks.
+The tasks need no lock, because a task that has ended never becomes unfinished again. `admission.py` then asks
+`UniqueKeys` about each submission, and `store` writes what has changed. If an unfinished task holds the key, the
+submission *joins* that task: it gets the task's receipt, and adds no task.
 
 A task that is being canceled, or is only waiting to be marked as expired, holds no key, because a call that joined it
-would not run. A task is *stopping* if it was asked to cancel but still runs. The next task with its key starts only
-after the stopping task has ended.
+would not run. But if such a task is still running (*stopping*), the next task with its key must wait until it ends.
 
-In one case, two tasks hold a key. A replay that resumes a halted sequence may *borrow* the key of a task that waits in
-a sequence. A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`). Otherwise the two would block
-each other: the waiting task holds the key, and cannot run before the replay.
+In one case, two tasks hold a key. A failed task halts its sequence, and a task behind it takes the same key. The failed
+task's replay would be refused because of the waiting task, which in turn waits for the replay. So the replay may
+*borrow* the key. A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -61,7 +61,7 @@ class UniqueKeys:
 
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
         """`newest` maps the id of each key or loan to the task that its row names. `tasks` has those that exist."""
-        self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
+        self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key; `admission.admit` fills it
         self._newest = dict(newest)
         self._tasks = dict(tasks)
         self._taken: set[str] = set()  # the ids of the keys that new tasks have taken
@@ -118,6 +118,13 @@ class UniqueKeys:
         for loan in self._lent:
             statements.append(("DELETE FROM orbit_unique_key WHERE key_id = %s", [loan]))
             statements.append(insert_statement("orbit_unique_key", ["key_id", "task_id"], [[loan, self._newest[loan]]]))
+        statements += self._inserts_for_joined(tx, namespace_id, policy)
+        if statements:
+            tx.script(statements)
+
+    def _inserts_for_joined(self, tx: Tx, namespace_id: str, policy: Policy) -> list[Query]:
+        """Returns the inserts that link the idempotency key and the reference of each joined submission to its task."""
+        statements: list[Query] = []
         records, calls = [], []
         for key, (submission, receipt) in sorted(self.joined.items()):
             identity = (ids.new_id(tx.now_us), namespace_id)
@@ -131,8 +138,7 @@ class UniqueKeys:
         if calls:
             columns = ("call_id", "namespace_id", "reference", "task_id")
             statements.append(insert_statement("orbit_joined_call", columns, calls))
-        if statements:
-            tx.script(statements)
+        return statements
 
     def _holder(self, request: SubmitRequest) -> Receipt | None:
         return next(iter(self._holders(request)), None)
@@ -150,7 +156,10 @@ class UniqueKeys:
 
 
 def _waits_in_sequence(tx: Tx, task_id: str) -> bool:
-    """Whether the task is behind the head of a sequence. It is locked, so that no claim can miss the loan."""
+    """Locks the task, and returns whether it is behind the head of a sequence.
+
+    The lock keeps a claim from taking the task before the loan of its key is committed.
+    """
     task = rows.lock(tx, [task_id]).get(task_id)
     return task is not None and sequences.is_behind(task)
 
@@ -205,7 +214,8 @@ def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
         task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED and not is_ending)
         for task_id, queue_id, created_at, state, is_ending in found
     }
-    # A task that was canceled or expired may itself have been waiting for an earlier one.
+    # The stopping task need not be the newest one. For example, A is still stopping, and B, which waited for A, was
+    # canceled too. The key's row names B, but the next task must wait for A.
     given_up = [task_id for task_id, *_, state, is_ending in found if is_ending or state in ("CANCELED", "EXPIRED")]
     for task_id in with_key_of_stopping_task(tx, given_up):
         tasks[task_id] = tasks[task_id]._replace(delays_next=True)

@@ -1,10 +1,10 @@
 """Selects the tasks that a sweep processes next.
 
-An index on the generated column `wake_at` lists the due rows by application. The applications share each batch equally,
-so that no task waits behind another tenant's backlog. Rows that failed or were locked recently are skipped.
+A task's generated column `wake_at` says when its next change of state is due. An index on it lists the due tasks by
+application. The applications share each batch equally, so that no task waits behind another tenant's backlog.
 
-`wake_at` is when a task's next change of state is due. A *busy* task is one that another transaction had locked when a
-sweep reached it. A *failing* task or application is one whose sweep raised an error.
+The oldest tasks come first, so a few that cannot be swept would fill every batch. The selector therefore skips, for a
+while, the *busy* tasks, which another transaction had locked, and the tasks and applications whose sweep has failed.
 """
 
 import time
@@ -126,9 +126,12 @@ class BatchSelector:
         return chosen
 
     def _applications_with_due_tasks(self, tx: Tx) -> set[str]:
-        """Returns the applications with due tasks. Also wakes workers for what was `expected`, and renews that list."""
+        """Returns the applications with due tasks, and notes in `expected` also those whose tasks are nearly due.
+
+        Every server sweeps, so another one may make an expected task READY. That writes no event from which this server
+        could learn of it. So once the expected time has come, this server wakes its own workers in any case.
+        """
         now_us = tx.now_us
-        # A task that becomes due writes no event. If another server sweeps it, only this hint wakes our workers.
         came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]
         publish(*(Hint(HintKind.CAME_DUE, application_id=application_id) for application_id in came_due))
         self.expected = due_by_application(tx, now_us + LOOKAHEAD_US)

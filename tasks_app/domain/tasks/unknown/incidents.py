@@ -116,9 +116,9 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 
 
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
-    """Yields a namespace's UNKNOWN tasks whose IDs come after a given one, in the order of their IDs.
+    """Yields a namespace's UNKNOWN tasks in the order of their IDs, beginning after the ID `after`.
 
-    The default of `after` sorts before every ID. The loop sets it to None after the last page.
+    The default, "", sorts before every ID. With None, nothing is yielded.
     """
     # `attention` is a generated column that repeats this state, so that a small index can list these tasks.
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
@@ -136,7 +136,8 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
         page = list(rows.filter(task_id__gt=after)[:READ_TASKS])
         for row in page:
             yield _unknown_task(namespace_id, row)
-        after = page[-1]["task_id"] if len(page) == READ_TASKS else None
+        is_last_page = len(page) != READ_TASKS
+        after = None if is_last_page else page[-1]["task_id"]
 
 
 def _unknown_task(namespace_id: str, row: Mapping[str, Any]) -> UnknownTask:

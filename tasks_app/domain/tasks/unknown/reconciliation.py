@@ -89,8 +89,11 @@ def reconcile(
         decide(tx, row, verdict, actor)
         return row
 
-    # If it is unclear whether the commit succeeded, the second run looks for the decision first.
-    row = run_transaction(run, on_unknown=lambda: run_transaction(lambda tx: run(tx, may_be_done=True)))
+    def run_unless_done(tx: Tx) -> TaskRow:
+        """Runs after a COMMIT without a reply. If that commit took effect, the audit log has the decision."""
+        return run(tx, may_be_done=True)
+
+    row = run_transaction(run, on_unknown=lambda: run_transaction(run_unless_done))
     crash_points.point("reconcile.committed")
     return row
 
@@ -144,11 +147,20 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
     changes: dict[str, Any] = {"error": None, "error_code": None}
     if verdict.decision is Decision.SUCCEEDED:
         return TaskState.SUCCEEDED, {**changes, "result": verdict.result or "null"}
+    return _outcome_of_rerun(ledger, row, verdict, actor, changes)
 
-    # RETRY and CONTINUE let the task run again.
+
+def _outcome_of_rerun(
+    ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, changes: dict[str, Any]
+) -> tuple[TaskState, dict[str, Any]]:
+    """Continues `_outcome` for RETRY and CONTINUE, and adds to its `changes`.
+
+    The task becomes READY, unless a cancel or its deadline came while the outcome was unknown. An operator's decision
+    overrides the deadline. It also overrides the cancel, except for a task with an open step.
+    """
     step_changes = _resolve_open_step(ledger, row, verdict, actor)
     changes |= step_changes
-    is_automatic = verdict.source is not None  # Only an operator can override a cancellation or a deadline.
+    is_automatic = verdict.source is not None
     had_open_step = bool(step_changes)
     if (had_open_step or is_automatic) and row.cancel_requested_at is not None:
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown

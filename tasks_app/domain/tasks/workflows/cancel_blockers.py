@@ -24,8 +24,8 @@ def defer_blockers(
 ) -> set[str]:
     """Returns the IDs of the blockers among locked, cancelable tasks, and keeps the first pass from waking them.
 
-    A blocker that waits in a sequence or for its children stays asleep for `ABANDONED_AFTER_US`, in case the second
-    pass never comes.
+    The first pass may cancel the earlier tasks of a blocker's sequence, or a blocker's children. Either would normally
+    wake the blocker. It stays asleep instead, but only for `ABANDONED_AFTER_US`, in case the second pass never comes.
 
     `with_descendants` names the tasks whose descendants the cancel covers too. Those in `parents_last` count as
     blockers if they have children, so that they end after their descendants.

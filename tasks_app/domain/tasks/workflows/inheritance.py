@@ -1,11 +1,12 @@
 """Decides which recorded steps and signals a replay inherits, and copies them. `controls/replays.py` calls it.
 
-A *record* is a row of `orbit_step`, and an *entry* is one thing that the handler did, which can take two records
-(`step_records.py`). A *once-only* step must not run twice, and is the only kind whose record has `begun_at`. A *gather*
-submits children and waits for them.
+A replay should continue where its original stopped. So it gets a copy of the original's *records*, its rows of
+`orbit_step`. An operator can leave some out with `Edits`, to correct a signal or to run steps again. The original's
+records never change, so they still show what went wrong.
 
-The original task's records never change, so they still show what went wrong. No edit here removes a once-only step or
-the record of submitted children: only a replay with `steps=False` repeats those.
+Two kinds of record survive every edit, and only a replay with `steps=False` repeats their work. One is a *once-only*
+step, which must not run twice, and is recognized by its `begun_at`. The other is a *gather*, which submits children and
+waits for them.
 """
 
 import json
@@ -66,10 +67,11 @@ class Records:
     """The completed steps and the signals of a task, in the order in which they were first recorded.
 
     `all` has these records. It ends with those in `unsaved`, which list the children that an interrupted gather has
-    submitted.
+    submitted. The admin site also uses this class, to show what a replay would keep.
 
-    The records are also grouped into entries. `entry.first` is the record that began an entry, and `entry.last` is the
-    one that ended it, or None. For a signal wait, they are the deadline, and then the signal or the timeout.
+    The records are grouped into *entries*, one for each thing that the handler did (`step_records.py`). `entry.first`
+    is the record that began an entry, and `entry.last` is the one that ended it, or None. For a signal wait, they are
+    the deadline, and then the signal or the timeout.
     """
 
     def __init__(self, task_id: str) -> None:
@@ -114,8 +116,8 @@ class Records:
     def repeatable(self, *, after_signal: str | None = None) -> list[Step]:
         """Returns the steps that the handler allows to run twice. Waits and gathers are not among them."""
         after_number = 0 if after_signal is None else self.number_of_signal(after_signal)  # Numbers begin at 1.
-        own = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
-        return [step for step in own if step.begun_at is None and step.number > after_number]
+        handler_steps = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
+        return [step for step in handler_steps if step.begun_at is None and step.number > after_number]
 
     def has_children(self) -> bool:
         """Whether a gather has recorded children: all of them, or only a part before it was interrupted."""
@@ -127,9 +129,11 @@ class Records:
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
     def _ended_waits(self, name: str) -> list[Entry]:
-        """Returns the waits that received the signal, or else the last one that timed out and any late signal.
+        """Returns the entries that a correction of this signal replaces. Raises FailedPrecondition if there are none.
 
-        Earlier timeouts are left out, so that a replay reaches the corrected signal by the same path.
+        These are the waits that received the signal. If none did, they are the last wait that timed out, and the signal
+        itself if it came too late. Earlier timeouts stay. For example, if two waits timed out, the first must time out
+        in the replay too, so that the replay reaches the corrected signal by the same path.
         """
         found = self._waits_by_signal.get(name)
         if not found:
@@ -157,11 +161,12 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     )
     children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
     results = {step.name: step.result or "null" for step in recorded}
+
+    def parsed_result(name: str) -> Any:
+        return json.loads(results[name], parse_int=float)  # `int` refuses very long numbers.
+
     # A *part* lists some of a gather's children, and is stored as a record's result. `parts` has them by record name.
-    # The results are parsed with `parse_int=float`, because `int` refuses very long numbers.
-    parts = gathers.unrecorded_parts(
-        task_id, children, results, lambda name: json.loads(results[name], parse_int=float)
-    )
+    parts = gathers.unrecorded_parts(task_id, children, results, parsed_result)
     texts = {name: json.dumps(part, separators=(",", ":")) for name, part in parts.items()}
     first_number = max((step.number for step in recorded), default=0) + 1
     return [

@@ -1,17 +1,16 @@
 """Records and reads the steps of tasks. A step is a named part of a task that later attempts do not repeat.
 
-Workers report these events:
-- BEGUN: a step that must not run twice is about to start. Its work starts after the commit, and it stays open until its
-  outcome is reported.
+`record` stores the events that workers report:
+- BEGUN: a *once-only* step, which must not run twice, is about to start. Its work starts after the commit, and it stays
+  open until its outcome is reported.
 - DONE: the step completed with this result. A repeatable step reports only this event.
 - UNDONE: the step definitely had no effect, so it may run again. Its row stays, but readers leave it out.
 
-`rules/endings.py` decides the state of a task whose attempt ends with an open step. Signals are stored as steps too. A
-starting attempt receives all steps of its task in one WebSocket frame, which limits their total size.
+Every change of steps has three stages: `load` reads them for a locked task, `TaskSteps` applies the changes and checks
+the limits, and `write` hands them to the ledger. Signals are stored as steps too. A starting attempt receives all steps
+of its task in one WebSocket frame, which limits their total size.
 
-A step that must not run twice is also called *once-only*. A *gather* submits children and waits for them. `StepState`
-is the state of one step, and `Steps` is the summary of all of them in the task's row. `may_have_run` says that the task
-may have had attempts which a restore from a backup has erased.
+`rules/endings.py` decides the state of a task whose attempt ends with an open step.
 """
 
 import json
@@ -102,12 +101,17 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     for task_id, changes in write(ledger, by_task.values()).items():
         ledger.note(tasks.rows[task_id], changes=changes)
     if in_doubt:
-        ledger.flush(is_last=False)  # `open_step_as_details` below reads the open steps from the database.
-    for task_id in sorted(in_doubt):
-        restored.make_unknown(ledger, tasks.rows[task_id], step_details=open_step_as_details(task_id))
+        _make_unknown(ledger, [tasks.rows[task_id] for task_id in sorted(in_doubt)])
     ledger.flush()
     crash_points.point("step.before_commit")
     return results
+
+
+def _make_unknown(ledger: Ledger, rows: Sequence[TaskRow]) -> None:
+    """Makes tasks UNKNOWN whose open step may already have run, in the time that a restore from a backup has erased."""
+    ledger.flush(is_last=False)  # `open_step_as_details` reads the open steps from the database.
+    for row in rows:
+        restored.make_unknown(ledger, row, step_details=open_step_as_details(row.task_id))
 
 
 @dataclass(slots=True)
@@ -165,7 +169,11 @@ class TaskSteps:
         return Answer.RECORDED
 
     def may_repeat_lost_step(self, item: StepItem) -> bool:
-        """Whether this begins a once-only step that may have run before a restore, and that nobody has decided yet."""
+        """Whether this begins a once-only step that may already have run, before the database was restored.
+
+        A restore erases the record of recent steps. `may_have_run` recognizes the tasks that this may have affected. If
+        the step has begun before, that doubt has already been settled.
+        """
         step = self.steps.get(item.name)
         is_first_start = item.event is StepEvent.BEGUN and (step is None or step.begun_at is None)
         return is_first_start and may_have_run(self.row.fencing_token)
@@ -177,7 +185,8 @@ class TaskSteps:
         is_new = step is None or step.state == StepState.UNDONE
         added_bytes = size if step is None else max(0, size - step.size)  # A correction replaces the old result.
         if state in (StepState.OPEN, StepState.DONE):
-            if not name.endswith(_OUTCOMES_SUFFIX):  # One copy of outcomes does not displace another.
+            is_outcome_copy = name.endswith(_OUTCOMES_SUFFIX)
+            if not is_outcome_copy:  # One copy does not displace another (see `_make_room`).
                 self._make_room(added_bytes, is_new=is_new)
             self._require_budget(added_bytes, is_new=is_new)
         if state is not StepState.UNDONE:
@@ -204,9 +213,12 @@ class TaskSteps:
     def _make_room(self, added_bytes: int, *, is_new: bool) -> None:
         """Drops copies of children's outcomes if a step would exceed the limits, and fits without them.
 
-        The SDK stores such a copy as a step when a gather ends. If it is missing, a worker reads the outcomes again.
+        When a *gather* has waited for its children, the SDK stores their outcomes as a step. That step is only a copy:
+        if it is missing, a worker reads the outcomes again. Copies are dropped in order until the step fits. If all of
+        them would not be enough, none is dropped.
         """
-        excess_steps = self.counts[StepState.OPEN] + self.counts[StepState.DONE] + is_new - STEPS_MAX
+        added_steps = 1 if is_new else 0
+        excess_steps = self.counts[StepState.OPEN] + self.counts[StepState.DONE] + added_steps - STEPS_MAX
         excess_bytes = self.sizes[StepState.DONE] + added_bytes - STEP_RESULTS_BYTES_MAX
         if excess_steps <= 0 and excess_bytes <= 0:
             return
@@ -324,7 +336,7 @@ def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any
 
 
 def status_of(states: Container[str]) -> Steps:
-    """Returns the `steps` column of a task that has steps in these states."""
+    """Returns the task's `steps` column, which summarizes its steps, given the states that occur among them."""
     if StepState.OPEN in states:
         return Steps.OPEN
     if StepState.DONE in states:
@@ -380,7 +392,10 @@ def of_task(principal: Principal, task_id: str) -> list[Step]:
 
 
 def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
-    """Returns the tasks in `sessions` (task -> session) whose steps do not fit into one response to their session."""
+    """Returns the tasks whose steps do not fit into the response to a worker that starts several tasks at once.
+
+    `sessions` maps each task to the session that starts it. Each session gets one response.
+    """
     sizes = tx.rows(
         f"SELECT task_id, SUM({_entry_bytes_sql(tx)}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",
         list(sessions),

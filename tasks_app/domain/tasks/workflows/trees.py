@@ -2,11 +2,12 @@
 
 A large cancel takes many transactions, and must not start a task that it has yet to reach. It therefore makes two
 passes. The first leaves out the *blockers*: the tasks whose end would let another task start. The second cancels them.
-A task that the caller names is a *root*, and a *generation* is one level of descendants. Each pass reads a generation
-only after it has handled the parents, so it misses no child.
 
-A *flow* is the task that runs a chain, a group or a chord, whose parts are its children. The *tree mark* is a flag in a
-running task's cancel request, which cancels the children that the task submits afterwards.
+Each pass begins with the *roots*, the tasks that the caller names, and continues with their descendants, one
+*generation* at a time. It reads a generation only after it has handled the parents, so it misses no child.
+
+A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*.
+Admission looks for that mark (`cancel_of_late_child`), and cancels such a child on arrival.
 """
 
 import json
@@ -43,7 +44,7 @@ _TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event: the task's later chil
 class Scope(Enum):
     """What a cancel covers. UNKNOWN descendants are always left alone."""
 
-    TASK = auto()  # the task alone, or a flow with its parts
+    TASK = auto()  # the task alone; a chain, a group or a chord (a *flow*) counts as CHILDREN
     CHILDREN = auto()  # also the descendants that exist now
     TREE = auto()  # also their replays and later children, and the task may have ended
 
@@ -90,7 +91,10 @@ class Cancellations:
         return [task_id for task_id, found in self.outcomes.items() if found is outcome]
 
     def leading(self, task_ids: Sequence[str]) -> list[str]:
-        """Returns the tasks before the first one that this pass has yet to handle."""
+        """Returns the tasks at the start of the list that were handled, up to the first UNFINISHED or unreached one.
+
+        A bulk cancel moves its cursor past these.
+        """
         return list(takewhile(lambda task_id: self.outcomes.get(task_id) not in (None, Outcome.UNFINISHED), task_ids))
 
     def update(self, later: "Cancellations") -> None:
@@ -125,7 +129,8 @@ def cancel_tasks(
         done.outcomes |= dict.fromkeys(deferred, Outcome.UNFINISHED)
         return done
     final = {task_id: cancels[task_id] for task_id in deferred if cancels[task_id].is_final}
-    done.update(_Pass(principal, final, is_first=False).run(is_over=lambda: False))
+    second_pass = _Pass(principal, final, is_first=False)
+    done.update(second_pass.run(is_over=lambda: False))  # This pass has no time limit.
     return done
 
 
@@ -246,11 +251,14 @@ class _Pass:
         return cancel.scope is Scope.TASK and cancel.is_final
 
     def _generations(self, root_ids: Sequence[str]) -> Iterator[list[_Member]]:
-        """Yields the descendants, level by level. A replay is one level below its original."""
+        """Yields the descendants, level by level.
+
+        A cancel with the scope TREE also follows replays: the replay of a descendant is one level below its original.
+        """
         # `parents` and `replays` map task IDs to their roots.
         parents = {task_id: task_id for task_id in root_ids if self._cancels[task_id].scope is not Scope.TASK}
-        # The children that a replay has inherited are still linked to its original, so that task counts as a parent
-        # too.
+        # A root may itself be a replay that has inherited children. Those are still linked to the original task, so the
+        # original counts as a parent too.
         parents |= self._continued_originals([task_id for task_id in parents if self._cancels[task_id].covers_tree])
         replays: dict[str, str] = {}
         while parents:
@@ -266,7 +274,7 @@ class _Pass:
             replays = next_replays
 
     def _continued_originals(self, root_ids: Sequence[str]) -> dict[str, str]:
-        """Returns the earlier tasks whose children a root has inherited as their replay, each mapped to that root."""
+        """Returns the originals from which the roots have inherited children, each mapped to its root."""
         originals: dict[str, str] = {}
         for batch in in_batches(root_ids):
             replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)
@@ -302,15 +310,18 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
 
 def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
     """Cancels a locked task, unless it has ended or is UNKNOWN."""
-    if row.state is TaskState.RUNNING and row.cancel_requested_at is not None:
+    was_asked_to_stop = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
+    if was_asked_to_stop:
         if cancel.covers_tree:
             _add_tree_mark(ledger, row)
-    elif row.state in CANCELABLE:
+        return Outcome.REQUESTED
+    if row.state in CANCELABLE:
         request_data = {_TREE_MARK: True} if cancel.covers_tree else None
         add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
     # `is_being_canceled` means that the task is UNKNOWN only until a worker confirms an earlier cancel.
     elif row.state is not TaskState.CANCELED and not is_being_canceled(row):
         return Outcome.SKIPPED
+    # `add_cancel` has updated the row. A running task is still RUNNING, because its worker must stop it.
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
 
 

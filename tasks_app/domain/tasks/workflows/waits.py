@@ -63,7 +63,8 @@ def suspend(
         # The last child may end while this commits, so the parent is checked again after the commit.
         ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
     signals = json.dumps(wait.signals, ensure_ascii=False)
-    # The row stores when the task itself would be due. A postponed task asked for no wait, so it keeps its old time.
+    # `orbit_wait.until` is when the task would be due if nothing held it back. A postponed task has asked for no wait,
+    # so for it, that is the time at which it was due before this attempt.
     own_wait_end = row.available_at if is_postponed else until
     values = (row.task_id, row.attempts, own_wait_end, signals, child_id)
     ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
@@ -117,7 +118,10 @@ def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
 
 
 def count(tx: Tx, task_id: str) -> int:
-    """Returns how often the task was suspended. Each time added one to its `attempts` and `max_attempts`."""
+    """Returns how often the task was suspended. Each time added one to its `attempts` and `max_attempts`.
+
+    Callers subtract this number where waits must not count: in a retry's backoff, and in a replay's `max_attempts`.
+    """
     # An attempt that reports a wait after a cancel or the deadline is WAITING too, but its task is not suspended. It
     # writes no row in `orbit_wait`, so the condition on `number` leaves it out.
     index = tx.dialect.force_unique_index("attempt_number_unique")

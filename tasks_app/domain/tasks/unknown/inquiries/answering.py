@@ -1,14 +1,17 @@
 """Applies a worker's answer to an inquiry: reconciles the task, or schedules the next question.
 
-An *inquiry* asks workers whether the work of an UNKNOWN task, or of its open step, was done. A worker answers from the
-task's `reconcile` function, or from the completion record of an atomic task. An inquiry can be asked several times, and
-a `Call` identifies each time (`asking.py`).
+An inquiry asks workers whether the work of an UNKNOWN task, or of its open step, was done. A worker answers from the
+task's `reconcile` function, or from the completion record of an atomic task. The *finding* in its reply decides:
 
-A reply has a *finding*: DONE, NOT_DONE, FAILED or UNDECIDED. Its `error` is the one that the worker reports, and its
-`fault` says why Orbit cannot accept the reply.
+- DONE: the task succeeds, or continues after its step.
+- FAILED: the task fails.
+- NOT_DONE: the task runs again. If it was about to end when the inquiry was opened, it gets that final state instead
+  (the inquiry's `ending`). This finding counts only from `conclusive_at` on. Before that time, the lost attempt may
+  still be running, or one of its requests may still be on its way.
+- UNDECIDED: the reply is recorded, and the inquiry is asked again. The same happens if the reply has a `fault`, a
+  reason why Orbit cannot accept it.
 
-A task that was about to end may first need a check that its work was not committed. The inquiry's `ending` is then the
-final state that the task gets after NOT_DONE. A NOT_DONE is trusted only if its call began at or after `conclusive_at`.
+An inquiry can be asked several times, and a `Call` identifies each time (`asking.py`).
 """
 
 import json
@@ -60,7 +63,7 @@ def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Cal
     """Whether the call belongs to this inquiry and this revision of the task, and the worker may answer it."""
     return (
         inquiry.asked_at is not None
-        and inquiry.kind != InquiryKind.RESTORED  # This kind changes as soon as a worker is asked.
+        and inquiry.kind != InquiryKind.RESTORED  # Asking a worker replaces this kind, so none was asked yet.
         and call.revision == row.revision
         and from_datetime(inquiry.opened_at) <= call.began_at <= from_datetime(inquiry.asked_at)
         and respondent.can_answer(Subject(inquiry.queue_id, inquiry.handler_ref, inquiry.kind))

@@ -48,9 +48,9 @@ def candidates(
 
     It records in `capacity` which keys have limits, and when a start rate allows the next start.
     """
-    wide = _with_spares(capacity)
-    first, contenders, tasks = yield from _read_keys_and_tasks(ledger, queue_id, seeks, capacity, wide, tried)
-    capacity.may_have_more |= wide.may_have_more
+    with_spares = _with_spares(capacity)
+    first, contenders, tasks = yield from _read_keys_and_tasks(ledger, queue_id, seeks, capacity, with_spares, tried)
+    capacity.may_have_more |= with_spares.may_have_more
     passed = capacity.contention.passed
     for contender in contenders:
         if contender.allowance is not None:  # The key has limits, which allow only this many more tasks.
@@ -58,7 +58,7 @@ def candidates(
             # them, so they must not use up the key's allowance.
             tasks[contender.key] = [task for task in tasks.get(contender.key, ()) if task.task_id not in passed]
     chosen = key_choice.choose(
-        contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
+        contenders, tasks, clock=first.clock, limit=with_spares.remaining, urgent_limit=with_spares.urgent_left
     )
     chosen_keys = [key for key, _ in chosen]
     takeable = _stop_at_slow_key(capacity, queue_id, contenders, chosen_keys)
@@ -94,7 +94,12 @@ def _with_spares(capacity: Capacity) -> Capacity:
 
 
 def _read_keys_and_tasks(
-    ledger: Ledger, queue_id: str, seeks: Sequence[Seek], capacity: Capacity, wide: Capacity, tried: Collection[str]
+    ledger: Ledger,
+    queue_id: str,
+    seeks: Sequence[Seek],
+    capacity: Capacity,
+    with_spares: Capacity,
+    tried: Collection[str],
 ) -> Read[_KeysWithTasks]:
     """Reads the keys whose turn is next, and their first tasks.
 
@@ -105,13 +110,15 @@ def _read_keys_and_tasks(
     skipped: set[tuple[str, Group]] = set()
     extra_rows = 0
     for _ in range(_READS_MAX):
-        first = yield from read_first_keys(ledger, queue_id, seeks, wide, tried, skipped=skipped, extra_rows=extra_rows)
+        first = yield from read_first_keys(
+            ledger, queue_id, seeks, with_spares, tried, skipped=skipped, extra_rows=extra_rows
+        )
         # A key's `gate` has its limits. The key is closed while a pause, a hold or a limit keeps its tasks waiting.
         closed = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
-        wanted = _wanted(first, usable, contenders, capacity, wide)
-        per_tier = wide.remaining if capacity.contention.spares else 0  # Only spares can need a second read.
+        wanted = _tasks_to_read(first, usable, contenders, capacity, with_spares)
+        per_tier = with_spares.remaining if capacity.contention.spares else 0  # Only spares can need a second read.
         tasks, empty = yield from _read_tasks(tx, queue_id, wanted, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
 
@@ -120,7 +127,7 @@ def _read_keys_and_tasks(
         for backlog in stale:
             ledger.keys.of(queue_id, backlog.key).may_be_empty = True  # The flush will correct the key's rows.
             skipped.add((backlog.key, backlog.group))
-        if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, wide.remaining, extra_rows):
+        if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, with_spares.remaining, extra_rows):
             extra_rows += 2 * len(usable)
         elif not stale:
             break
@@ -153,8 +160,12 @@ def _contender(backlog: Backlog, now_us: int) -> Contender:
 # -- The first tasks of those keys
 
 
-def _wanted(
-    first: FirstKeys, usable: Sequence[Backlog], contenders: Mapping[str, Contender], capacity: Capacity, wide: Capacity
+def _tasks_to_read(
+    first: FirstKeys,
+    usable: Sequence[Backlog],
+    contenders: Mapping[str, Contender],
+    capacity: Capacity,
+    with_spares: Capacity,
 ) -> list[tuple[Backlog, int]]:
     """Returns each backlog with the number of tasks to read from it."""
     by_tier_and_key: dict[int, dict[Key, Contender]] = defaultdict(dict)
@@ -168,10 +179,10 @@ def _wanted(
     if capacity.contention.spares:
         # The total of `demand` grows with the square of the limit, which is too much for the spares. To divide those,
         # the choice is simulated with keys that never run out of tasks.
-        stand_in_tasks = [Group(0, 0, 0)] * wide.remaining  # `choose` reads only their tier.
+        stand_in_tasks = [Group(0, 0, 0)] * with_spares.remaining  # `choose` reads only their tier.
         for tier, of_tier in by_tier.items():
             endless = dict.fromkeys(by_tier_and_key[tier], stand_in_tasks)
-            turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=wide.remaining, urgent_limit=0)
+            turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=with_spares.remaining, urgent_limit=0)
             to_read |= Counter((key, tier) for key, _ in turns)  # This keeps the larger of each two counts.
     return [(backlog, to_read[backlog.key, backlog.group.tier]) for backlog in usable]
 

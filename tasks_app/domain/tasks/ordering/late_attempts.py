@@ -94,9 +94,9 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks whose earlier run (see `waiting_for_earlier_run`) is still being renewed."""
-    successors = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
-    reported = [attempt for attempt in _last_if_lost(successors) if is_still_reported(attempt, tx.now_us)]
-    return {successors[attempt.task_id].task_id for attempt in reported}
+    by_last_run = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
+    reported = [attempt for attempt in _last_if_lost(by_last_run) if is_still_reported(attempt, tx.now_us)]
+    return {by_last_run[attempt.task_id].task_id for attempt in reported}
 
 
 def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
@@ -121,17 +121,17 @@ def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     """
     if not tasks:
         return set()
-    successors = _by_last_run(tasks)
+    by_last_run = _by_last_run(tasks)
     now = to_datetime(tx.now_us)
     lease = timedelta(milliseconds=settings.ORBIT.lease_ms)
     must_wait = set()
-    for attempt in _last_if_lost(successors):
+    for attempt in _last_if_lost(by_last_run):
         if _has_ended(attempt) or _can_be_reconciled(attempt):
             continue
         lost_at = attempt.finished_at or now
         may_run_until = attempt.runs_until or lost_at + lease
         if now < may_run_until:
-            must_wait.add(successors[attempt.task_id].task_id)
+            must_wait.add(by_last_run[attempt.task_id].task_id)
     return must_wait
 
 

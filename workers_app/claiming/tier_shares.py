@@ -87,14 +87,14 @@ def _share_tier(
     competing = _competing(left, credit)
     total_weight = sum(weights[queue] for queue in competing)
     credit_max = total_weight
-    floors = {queue: limit * weights[queue] // total_weight for queue in competing}
+    quotas = {queue: limit * weights[queue] // total_weight for queue in competing}
 
     for _ in range(limit):
         if not competing:
             break
         unserved = [queue for queue in competing if queue not in taken]
-        below_floor = [queue for queue in competing if taken.get(queue, 0) < floors[queue]]
-        eligible = unserved or below_floor or competing  # the stages 1, 2 and 3
+        below_quota = [queue for queue in competing if taken.get(queue, 0) < quotas[queue]]
+        eligible = unserved or below_quota or competing  # the stages 1, 2 and 3
         for queue in competing:
             credit[queue] += weights[queue]
         winner = min(eligible, key=lambda queue: (-credit[queue], queue))

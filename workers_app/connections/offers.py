@@ -177,14 +177,14 @@ class Offers:
 
     def deliver(self, offers: Sequence[Offer]) -> None:
         """Offers as many claimed tasks as fit the worker's capacity, including its reserve, and releases the rest."""
-        free_slots = 0 if self._is_stopped else self.capacity.free(len(self._owned))
+        free_capacity = 0 if self._is_stopped else self.capacity.free(len(self._owned))
         attempts = [OwnedAttempt.of(offer.task, is_delivered=False) for offer in offers]
         for attempt in attempts:
             self._owned.add(attempt)
-        if surplus := attempts[free_slots:]:
+        if surplus := attempts[free_capacity:]:
             telemetry.OFFERS_UNDELIVERED.inc(len(surplus))
             self._background.spawn(self._release_unsent(surplus))
-        self._unsent.extend(offers[:free_slots])
+        self._unsent.extend(offers[:free_capacity])
         if self._unsent.start_sending():
             # `call_soon` lets the sending go first. If offers are still queued then, the worker is reading slowly,
             # and `request_tasks` asks for none.

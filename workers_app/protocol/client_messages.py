@@ -345,8 +345,8 @@ def _fast_finish_item(value: Any) -> FinishItem | None:
         return None
     if "next" not in value:  # `next` names a reservation that takes over the finished attempt's slot.
         return FinishItem(ref, Report.SUCCEEDED, "null")
-    following = _fast_ref(value["next"], _REF_MEMBER_SET)
-    return None if following is None else FinishItem(ref, Report.SUCCEEDED, "null", next=following)
+    next_attempt = _fast_ref(value["next"], _REF_MEMBER_SET)
+    return None if next_attempt is None else FinishItem(ref, Report.SUCCEEDED, "null", next=next_attempt)
 
 
 # -- Full validation
@@ -443,8 +443,8 @@ def _finish_item(node: JsonNode) -> FinishItem:
     waits_for_others = item.wait is not None and (item.wait.signals or item.wait.children)
     if waits_for_others and (item.error or item.postponed):
         wait_fault = InvalidArgument.field("wait", "must have only until if the item has error or postponed")
-    if following := fields.object("next", required=_REF_MEMBERS):
-        item.next = _ref(following)
+    if next_attempt := fields.object("next", required=_REF_MEMBERS):
+        item.next = _ref(next_attempt)
     if item.outcome is Report.WAITING:
         snooze = fields.object("snooze", required=("after_ms",), optional=("hold",))
         if snooze:

@@ -150,10 +150,13 @@ def _values() -> dict[str, Schema]:
 
 
 def _client_messages() -> dict[str, Schema]:
-    held = _items(ref("held_item"))
+    held_items = _items(ref("held_item"))
     flag = {"type": "boolean", "default": False}
     progress = exact_object({"percent": integer(0, 100)}, {"message": _text(limits.PROGRESS_MESSAGE_LENGTH_MAX)})
-    text = {"type": "string", "description": "Complete log lines. The server keeps the last 64 KiB of each attempt."}
+    log_text = {
+        "type": "string",
+        "description": "Complete log lines. The server keeps the last 64 KiB of each attempt.",
+    }
     dropped = integer(
         0, LOG_LINES_DROPPED_MAX, default=0, description="The number of lines dropped before these lines."
     )
@@ -206,9 +209,9 @@ def _client_messages() -> dict[str, Schema]:
         "heartbeat": _request("heartbeat"),
         "resize": _request("resize", {"capacity": integer(0, limits.CAPACITY_MAX)}, {"reserve": reserve}),
         "drain": _request("drain"),
-        "start": _request("start", {"items": held}),
+        "start": _request("start", {"items": held_items}),
         "release": _request("release", {"items": _items(_attempt({}, {"unstarted": unstarted}))}),
-        "log": _request("log", {"items": _items(_attempt({"text": text}, {"dropped": dropped}))}),
+        "log": _request("log", {"items": _items(_attempt({"text": log_text}, {"dropped": dropped}))}),
         "renew": _request("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
         "step": _request("step", {"items": _items({"oneOf": _step_items()})}),
         "finish": _request("finish", {"items": _items({"oneOf": _finish_items()})}),
@@ -241,22 +244,24 @@ def _finish_items() -> list[Schema]:
     until = {"type": "string", "format": "date-time", "description": f"At most {limits.HORIZON_DAYS_MAX:,} days ahead."}
     wait = exact_object({}, {"until": until, "signals": signals, "children": {"const": True}})
     wait = {"description": "The task resumes when the first of these conditions is met.", **wait, "minProperties": 1}
-    causes = {
+    wait_causes = {
         "error": described(ref("error_report"), "The wait is a retry after this error."),
         "postponed": described(BOOLEAN, "The task is still due, but the worker cannot run it before `until`."),
     }
     snooze = exact_object({"after_ms": integer(0, limits.HORIZON_MS_MAX)}, {"hold": _enum(Hold)})
     snooze = described(snooze, "The attempt had no effect. With `hold`, other tasks wait too, for at most a day.")
-    lost = described({"const": Report.LEASE_ENDED.value}, f"The error code `{DRAIN_EXPIRED}` marks an orderly stop.")
-    following = {"next": described(ref("held_item"), "A reservation to start in the slot that this attempt frees.")}
+    lost_outcome = described(
+        {"const": Report.LEASE_ENDED.value}, f"The error code `{DRAIN_EXPIRED}` marks an orderly stop."
+    )
+    next_member = {"next": described(ref("held_item"), "A reservation to start in the slot that this attempt frees.")}
     return [
-        _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result, **following}),
-        _attempt({"outcome": {"const": Report.FAILED.value}, **error}, retry | following),
-        _attempt({"outcome": {"const": Report.CANCELED.value}}, error | following),
-        _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}, following),
-        _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, causes | following),
-        _attempt({"outcome": lost, **error}, following),
-        _attempt({"outcome": {"const": Report.WAITING.value}, "snooze": snooze}, following),
+        _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result, **next_member}),
+        _attempt({"outcome": {"const": Report.FAILED.value}, **error}, retry | next_member),
+        _attempt({"outcome": {"const": Report.CANCELED.value}}, error | next_member),
+        _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}, next_member),
+        _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, wait_causes | next_member),
+        _attempt({"outcome": lost_outcome, **error}, next_member),
+        _attempt({"outcome": {"const": Report.WAITING.value}, "snooze": snooze}, next_member),
     ]
 
 
@@ -275,8 +280,8 @@ def _server_messages() -> dict[str, Schema]:
     examples = sorted({*ERROR_CODES.values(), *CLOSE_CODES, "UNAVAILABLE"})
     error_code = {"type": "string", "pattern": "^[A-Z][A-Z_]{0,62}$", "examples": examples}
     held = _attempt({"task_id": ref("id"), "state": _enum(sorted(LEASED)), **lease})
-    starts = (_item("STARTED", lease, {"steps": steps}), _item("REFUSED", {"code": _enum(START_REFUSALS)}))
-    following = {"next": {"description": "The result of starting the item's `next`.", "oneOf": list(starts)}}
+    start_results = (_item("STARTED", lease, {"steps": steps}), _item("REFUSED", {"code": _enum(START_REFUSALS)}))
+    next_member = {"next": {"description": "The result of starting the item's `next`.", "oneOf": list(start_results)}}
     start_next = described(
         BOOLEAN, "The node supports `next` in `finish`, `reserve` in `resize` and `unstarted` in `release`."
     )
@@ -314,7 +319,7 @@ def _server_messages() -> dict[str, Schema]:
         "resized": _answer("resized", {"capacity": integer(0, limits.CAPACITY_MAX)}),
         "draining": _answer("draining", {"running": integer(0)}),
         "drained": exact_object({"type": {"const": "drained"}}),
-        "started": _answers("started", *starts),
+        "started": _answers("started", *start_results),
         "renewed": _answers(
             "renewed",
             renewed,
@@ -325,9 +330,9 @@ def _server_messages() -> dict[str, Schema]:
         ),
         "finished": _answers(
             "finished",
-            _item("COMMITTED", task_end, following),
-            _item("ALREADY", task_end, following),
-            _item("LOST", {}, following),
+            _item("COMMITTED", task_end, next_member),
+            _item("ALREADY", task_end, next_member),
+            _item("LOST", {}, next_member),
             _item("INVALID", error_fields),
         ),
         "released": _answers("released", _item("RELEASED"), ref("lost")),

@@ -192,9 +192,9 @@ def cached_for_tenants(name: str, find: Callable[[Tenants], T], request: HttpReq
     # (name, tenants) -> (when the result was found, the result). Each write renews the whole cache entry, so every
     # result has its own time.
     cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}
-    found_at, need = cached.get((name, tenants), (0.0, None))
-    if need is None or time.monotonic() - found_at > CACHE_SECONDS:
-        need = find(tenants)
-        cached[name, tenants] = (time.monotonic(), need)
+    found_at, result = cached.get((name, tenants), (0.0, None))
+    if result is None or time.monotonic() - found_at > CACHE_SECONDS:
+        result = find(tenants)
+        cached[name, tenants] = (time.monotonic(), result)
         cache.set(_CACHE_KEY, cached, CACHE_SECONDS)
-    return need
+    return result

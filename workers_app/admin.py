@@ -218,6 +218,7 @@ def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
 
 
 def _is_celerys_own(name: str, version: str) -> bool:
+    """Whether the handler is one of Celery's built-in tasks, such as `celery.chord_unlock`."""
     return version == celery_calls.VERSION and name.startswith("celery.")
 
 
@@ -274,6 +275,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return columns.clipped(session.worker_name)
 
     def status(self, session: Any) -> str:
+        """Renders the session's status as a badge, for the list and the worker's own page."""
         heartbeat_age_us = session.now_us - from_datetime(session.seen_at)
         if session.connection_id is None:
             tone, label = "neutral", _("Disconnected")
@@ -352,5 +354,6 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         }
 
     def _workers_url(self, handler: str, version: str) -> str:
+        """Returns the URL of the list of connected workers that have this version of the handler."""
         query = urlencode({"handler_name": handler, "handler_version": version, "connected": "1"})
         return f"{self.address('changelist')}?{query}"

@@ -1,9 +1,14 @@
-"""Reads the newest events for `event_tail.py`: all of them, or only those that a server is waiting for.
+"""Reads the newest events for `event_tail.py`, which turns other servers' commits into hints.
 
-An event's *details* are what its hints need but its row lacks: the application, the handler of a task that is still
-ready, and the resource key that the task may have freed. They cost subqueries, so they are read only when necessary.
-A *permit* is a place under a concurrency limit, which a task frees when it stops running. A task is *owned* if its
-attempt belongs to a worker's session on this server.
+While there are few events, `read_all` reads them all. While there are many, `read_matching` reads only those that the
+server is waiting for, which its `Interest` lists. That statement is a UNION of three kinds of select:
+
+- `_by_task`: the events of single tasks, such as those that this server's workers own;
+- `_by_time`: the newest events, filtered by queue, namespace or application;
+- a summary of all events, which tells the caller where to continue and whether there are still many.
+
+A hint needs three *details* that an event's row lacks: the application, the handler if the task is still ready, and the
+resource key that the task may have freed. They cost subqueries, so they are read only when necessary.
 """
 
 from collections.abc import Collection
@@ -19,9 +24,11 @@ _COLUMNS = "event_id, namespace_id, queue_id, task_id, type, state"
 # Subqueries by primary key alone, so that no plan can read a range of tasks. CASE skips those that are not needed.
 _OF_TASK = "FROM orbit_task t WHERE t.task_id = e.task_id"
 _APPLICATION = "(SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)"
+# The task's handler, if the event made the task ready and no claim has taken it since. Otherwise NULL.
 _HANDLER = (
     f"CASE WHEN e.state = 'READY' THEN (SELECT CASE WHEN t.state = 'READY' THEN t.handler_ref END {_OF_TASK}) END"
 )
+# Whether the task may have stopped counting towards a concurrency limit.
 _FREES_PERMIT = "e.state <> 'RUNNING' AND e.type <> 'ACCEPTED'"
 # The end of a task in a sequence counts as a freed key, because it can make a task of any queue ready. Callers only
 # test the value for NULL, so 0 stands in for a key.
@@ -52,15 +59,20 @@ class TailEvent(NamedTuple):
 
 
 class Interest(NamedTuple):
-    """The ids of what a server is waiting for. Each comment names the events that it needs."""
+    """The ids of what a server is waiting for."""
 
-    owned_tasks: Collection[str] = ()  # cancellations and expiries
-    polled_tasks: Collection[str] = ()  # all
-    polled_namespaces: Collection[str] = ()  # all
-    waiting_queues: Collection[str] = ()  # tasks that are still ready
-    waiting_namespaces: Collection[str] = ()  # freed resource keys
-    limited_queues: Collection[str] = ()  # freed permits
-    limited_applications: Collection[str] = ()  # freed permits
+    # The tasks that its workers have reserved or are running. It needs their cancellations and expiries.
+    owned_tasks: Collection[str] = ()
+    # What clients' long polls are waiting for. It needs all their events.
+    polled_tasks: Collection[str] = ()
+    polled_namespaces: Collection[str] = ()
+    # The queues of its workers. It needs the events of tasks that are still ready.
+    waiting_queues: Collection[str] = ()
+    # The namespaces of its workers that accept resource keys. It needs the events that free a key.
+    waiting_namespaces: Collection[str] = ()
+    # Where a concurrency limit may have stopped its last claim. It needs the events that free a permit.
+    limited_queues: Collection[str] = ()
+    limited_applications: Collection[str] = ()
 
 
 class Window(NamedTuple):
@@ -82,8 +94,10 @@ def read_all(tx: Tx, after: str, *, with_details: bool) -> Window:
 def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
     """Returns the events after the id `after` that `interest` asks for, in one statement.
 
-    The first column tells its rows apart. It is -1 for an event. In the one summary row it is the number of all events,
-    up to `BUSY_EVENTS`, and is followed by the newest id.
+    The statement returns two kinds of row, which the sign of the first column tells apart:
+
+        an event      -1, and then the fields of `TailEvent`
+        the summary   the number of all events (at most `BUSY_EVENTS`), the newest event's id, and then NULLs
     """
     padding = ", NULL" * (len(TailEvent._fields) - 1)
     summary = f"SELECT COUNT(*), MAX(event_id){padding} FROM ({_newest('event_id', BUSY_EVENTS)}) e"
@@ -91,7 +105,7 @@ def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
     statement = " UNION ALL ".join(sql for sql, _ in selects)
     rows = tx.rows(statement, [param for _, params in selects for param in params])
 
-    events = [TailEvent(*columns) for count, *columns in rows if count < 0]
+    events = [TailEvent(*columns) for marker, *columns in rows if marker < 0]
     # Two selects may return the same event. `to_hints` uses only the first copy, so the one with details goes first.
     events.sort(key=lambda event: (event.event_id, not event.application_id))
     (summary_row,) = [row for row in rows if row[0] >= 0]
@@ -110,14 +124,17 @@ def _by_task(tx: Tx, after: str, interest: Interest) -> list[Query]:
 
 
 def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condition: str) -> Query:
-    """Returns a select that seeks each task's events, so those of other tasks cost nothing and cannot hide them."""
+    """Returns a select for the events of these tasks that meet `condition`.
+
+    It uses the index by task. Other tasks' events therefore cost nothing, and do not count towards a limit on rows.
+    """
     hint = tx.dialect.force_index("event_of_task")
     select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
     if hint:
         return f"{select} AND e.event_id > %s AND e.task_id IN ({placeholders(task_ids)})", [after, *task_ids]
-    # PostgreSQL has no index hints, and with old statistics it would prefer the primary key. This comparison means
-    # "this task's events after `after`" in a form that only `event_of_task` can serve. `for_each` runs the select once
-    # per task, and `OFFSET 0` keeps the planner from merging it into a join.
+    # PostgreSQL has no index hints, and with old statistics it would prefer the primary key. So the condition "this
+    # task's events after `after`" is written as a range that only `event_of_task` can serve. `for_each` runs the select
+    # once per task, with the task's id as both `first` and `last`. `OFFSET 0` keeps the planner from making it a join.
     select += " AND (e.task_id, e.event_id) > ({first}, {after}) AND e.task_id <= {last} OFFSET 0"
     return tx.dialect.for_each(select, ("first", "after", "last"), [(task_id, after, task_id) for task_id in task_ids])
 
@@ -146,4 +163,5 @@ def _by_time(after: str, interest: Interest) -> list[Query]:
 
 
 def _newest(columns: str, count: int) -> str:
+    """Returns a select for the newest `count` events after an id, which is its one parameter."""
     return f"SELECT {columns} FROM orbit_event e WHERE event_id > %s ORDER BY event_id DESC LIMIT {count}"

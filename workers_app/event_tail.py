@@ -59,6 +59,7 @@ class EventTail:
             self._own.popitem(last=False)
 
     def has_read(self, event_id: str) -> bool:
+        """Whether the reads have reached this event. The hub uses it to notice events that were not announced."""
         return self._after is not None and event_id <= self._after
 
     def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
@@ -73,6 +74,7 @@ class EventTail:
             if self._after is None:
                 self._after = ids.id_floor(tx.now_us)
                 return []
+            # Start at `floor` if that is earlier, because an event with an older id may have committed since.
             window = self._window(tx, min(self._after, floor), interest)
         self._after, self.is_busy = max(self._after, window.newest_id), window.is_busy
         return window.events
@@ -93,7 +95,7 @@ class EventTail:
         return window
 
     def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
-        """Returns the hints for those events, once per event."""
+        """Returns the hints for the events that `read` has returned. An event that was read before is skipped."""
         found: list[Hint] = []
         for event in events:
             if event.event_id in self._seen:

@@ -60,7 +60,12 @@ TAKEN_OVER = "the session was resumed on another connection"
 
 
 class WorkersHub:
-    """The part of a server (see `orbit_project.serving.node`) for the role `workers`."""
+    """Serves the role `workers` in a server.
+
+    The server (`orbit_project.serving.node`) calls `start`. At shutdown it calls `begin_drain`, waits a limited time
+    for `is_drained`, and calls `stop`. The connections use the hub as their `node`, for its pools, clock and
+    dispatcher. `admit_claim` is the server's throttle for the claims of each application.
+    """
 
     name = "workers"
 
@@ -127,6 +132,7 @@ class WorkersHub:
         ]
 
     def begin_drain(self) -> None:
+        """Stops claiming, and asks every worker to move to another server."""
         self.is_draining = True
         self.dispatcher.shut_down()
         for session in self._sessions():
@@ -134,6 +140,7 @@ class WorkersHub:
 
     @property
     def is_drained(self) -> bool:
+        """Whether no claim or attempt is running, and every message has been answered."""
         if self.dispatcher.claims_running:
             return False
         return all(connection.is_idle for connection in self._connections.values())
@@ -147,6 +154,7 @@ class WorkersHub:
         return sum(session.owned.running for session in self._sessions())
 
     async def stop(self) -> None:
+        """Closes the remaining connections, and then the timers and the thread pools."""
         self.begin_drain()
         self._stop_granting_claims()
         for connection in list(self._connections.values()):
@@ -167,8 +175,9 @@ class WorkersHub:
     def make_room_for(self, application_id: str) -> bool:
         """Returns whether the application may open another connection.
 
-        One application may use all connections. On a full server, the application with the most loses one to any that
-        has at least two fewer. Its connection that owns the fewest attempts is closed, and the newest breaks a tie.
+        One application may use all connections. If the server is full, this closes a connection of the application
+        that has the most, provided that it has at least two more than this one. It chooses the connection that owns
+        the fewest attempts, and among those the newest.
         """
         connections = [connection for connection in self._connections.values() if not connection.has_started_closing]
         if len(connections) < settings.ORBIT.max_connections:
@@ -186,6 +195,7 @@ class WorkersHub:
         return True
 
     def connect(self, *, principal: Principal, address: str, transport: Transport) -> WorkerConnection:
+        """Adds the connection of a socket that `consumers.py` has accepted. It has no session until its `hello`."""
         connection = WorkerConnection(
             connection_id=ids.new_id(process_now_us()),
             principal=principal,
@@ -260,7 +270,10 @@ class WorkersHub:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
 
     def _owners(self, hint: Hint) -> list[tuple[Session, str]]:
-        """Returns each session that owns the hint's attempt, and its id. Other servers' hints name only the task."""
+        """Returns the sessions that own the hint's attempt, each with the id of that attempt.
+
+        A hint from another server's event names only the task. Its `session_id` and `attempt_id` are then empty.
+        """
         if hint.session_id:
             connection = self._by_session.get(hint.session_id)
             candidates = [] if connection is None else _sessions_of([connection])
@@ -277,6 +290,7 @@ class WorkersHub:
     # -- Timers
 
     async def _keep_ticking(self) -> None:
+        """Calls `_tick` every 100 ms. A notification can bring a tick forward, and a quiet server ticks rarely."""
         while True:
             if self._tail.is_busy and self._connections:
                 await asyncio.sleep(TICK_SECONDS)  # With many events, notifications must not cause extra reads.
@@ -341,8 +355,8 @@ class WorkersHub:
     def _queues_to_skip(self) -> set[str]:
         """Returns the queues for which this server needs no events about new tasks, because they have a backlog."""
         if index_bookmarks.current() is not None:
-            # Bookmarks are in use. Claims miss a new task that sorts before a bookmark unless its hint moves the
-            # bookmark back, so every event is needed.
+            # Claims are starting their reads at bookmarks. They would miss a new task that sorts before a bookmark,
+            # unless the task's hint moves the bookmark back. So every event is needed.
             return set()
         skipped = self.dispatcher.backlogged_queues()
         for session in self._sessions():
@@ -382,11 +396,14 @@ class WorkersHub:
         await self._close_undeclared_inquiries(report)
 
     async def _check_sessions(self, connected: list[session_checks.Connected]) -> session_checks.WatchReport:
+        """Runs the database part of `_watch` in a thread, and returns its report."""
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watch_count += 1
         # Checks run once a second, so every few of them also write the sessions' heartbeats.
         mark_seen = self._watch_count % session_checks.SEEN_EVERY_SECONDS == 0
+        # Without a worker that answers inquiries, the only reason to look for due ones is to close those that nobody
+        # can answer. For that, every few checks are enough.
         inquiries = (
             mark_seen or self._just_closed_inquiries or any(session.inquiries.is_enabled for session in sessions)
         )

@@ -1,11 +1,18 @@
 """Decides when a server may stop polling for events (docs/internals/decisions/notifications.md).
 
-On PostgreSQL, a process announces its events with a notification. While these can be trusted and nothing happens, a
-server reads the event table only when it is notified. `orbit_project/serving/listener.py` reports the notifications,
-and `hub.py`, which runs the polls, asks whether to read. All code here runs on the event loop.
+A server learns of other processes' commits from the event table. Polling it is wasteful while nothing happens, so on
+PostgreSQL a process announces its events with a notification. `orbit_project/serving/listener.py` receives these on a
+database connection, the *listener*, and reports them here. `hub.py` runs the polls, and asks whether to read.
 
-The *listener* is the database connection that receives the notifications. A poll's timer has three speeds: a long wait
-while the server is *quiet*, its normal interval after `resume`, and no wait after `hurry`.
+A server must still poll (`must_poll`) in three cases:
+
+- The listener has not shown lately that it works (`trust_for`).
+- Events have just arrived (`expect_events`). Their sender skips notifications for a moment, so more may follow.
+- A poll has found events that nothing had announced (`note_events`).
+
+Otherwise it reads only when it is notified. If it also has nothing else to do, it is *quiet*, and its timers wait
+longer. `PollTimer.resume` returns a timer to its normal interval, and `hurry` ends its wait at once. All code here runs
+on the event loop.
 """
 
 import asyncio
@@ -62,7 +69,10 @@ class PollPace:
         return self._timers[-1]
 
     def trust_for(self, seconds: float) -> None:
-        """Relies on notifications for that long. 0 resumes polling."""
+        """Relies on notifications for that long. 0 resumes polling.
+
+        Whenever trust begins or ends, the server polls for a while, because it may have missed a notification.
+        """
         was_trusted = monotonic() < self._trusted_until
         self._trusted_until = monotonic() + seconds
         if not seconds or not was_trusted:
@@ -75,6 +85,7 @@ class PollPace:
         self.note_activity()
 
     def note_own_notification(self) -> None:
+        """Records that this server has announced events, so that `note_events` does not take them for unannounced."""
         self._announced_at = monotonic()
         self.note_activity()
 
@@ -116,10 +127,10 @@ class PollTimer:
         `resume` ends only the quiet wait, and the normal wait for `seconds` then begins.
         """
         self._resumed.clear()
-        is_active = True
+        needs_normal_wait = True
         if quiet_seconds is not None and not self._hurried.is_set():
-            is_active = await _is_set_within(self._resumed, quiet_seconds)
-        if is_active:
+            needs_normal_wait = await _is_set_within(self._resumed, quiet_seconds)
+        if needs_normal_wait:
             await _is_set_within(self._hurried, seconds)
         self._hurried.clear()
 

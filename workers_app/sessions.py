@@ -77,6 +77,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             "seen_at": tx.now_us,
             "disconnected_at": None,
         }
+        # A row with `new_id` exists only if an earlier run of this transaction has committed after all.
         resumable_ids = [hello.session_id, new_id] if hello.session_id else [new_id]
         for session_id in resumable_ids:
             session = WorkerSession.objects.select_for_update().filter(pk=session_id, **owner).first()
@@ -133,9 +134,10 @@ def update_capacity(session_id: str, connection_id: str, *, capacity: int, drain
 def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[AttemptRef] = ()) -> bool:
     """Marks the session as disconnected and releases its unstarted reservations.
 
-    Returns False if a new connection, on any server, has resumed the session. Its `welcome` has listed the reservations
-    that existed then, so it keeps those, and only later ones are released. Both closing and resuming lock the session's
-    row, so a reservation is never both listed and released.
+    Returns False if a new connection, on any server, has already resumed the session. The new connection's `welcome`
+    told the worker about the reservations that existed at that moment, so the worker keeps them. Only the reservations
+    that were made after that moment are released. Closing and resuming both lock the session's row, so a reservation is
+    never both listed in a `welcome` and released.
     """
     session = WorkerSession.objects.filter(pk=session_id)
 

@@ -113,8 +113,9 @@ def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int
     `free_urgent_slots` is how many more urgent tasks the worker may own. If the worker keeps no slots for normal tasks,
     it is None, and so is the result: there is no limit.
 
-    A check reads the tasks that fit such a slot or could replace another urgent reservation. Reading more would hide
-    the normal tasks behind them, for which `normal_reserved_slots` reserves slots.
+    An urgent task needs either one of those free places or the place of another urgent reservation, so the limit is
+    their sum. A check reads only a few tasks, the most urgent first. If it read urgent tasks that cannot be placed, it
+    might never reach the normal tasks for which the worker keeps slots.
     """
     if free_urgent_slots is None:
         return None

@@ -52,7 +52,8 @@ _TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
 class Dispatcher:
     """Connects the claim scheduler to the connections and the database. A server has one.
 
-    `running_attempts()` counts attempts by application, which breaks ties between their turns.
+    `running_attempts()` counts the running attempts of each application. If two applications are equally due for a
+    turn, the one with fewer goes first. `with_work(queue_ids)` returns those that may have a claimable task.
     """
 
     def __init__(
@@ -120,7 +121,10 @@ class Dispatcher:
         self._dispatch_soon()
 
     def _notice_free_slot(self, registration: Registration, capacity: int) -> None:
-        """Resumes the claims that wait for a free slot, if the worker wants more tasks than it would prefetch."""
+        """Resumes the claims that wait for a free slot, if this worker has one.
+
+        A worker fills its slots before its reserve, so a slot is free if it wants more tasks than the reserve can take.
+        """
         if capacity > registration.connection.reserve:
             self._last_claims.slot_freed(registration.claimant)
 
@@ -178,7 +182,10 @@ class Dispatcher:
         return self._last_claims.backlogged_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
-        """Returns which events of other servers can lead to a claim, apart from those of `skipped_queues`."""
+        """Returns which events of other servers can lead to a claim, apart from those of `skipped_queues`.
+
+        While there are many events, the hub reads only the ones that match.
+        """
         claimants = [registration.claimant for registration in self._registrations.values()]
         waiting = [claimant for claimant in claimants if not skipped_queues.issuperset(claimant.queue_ids)]
         queue_ids = {queue_id for claimant in waiting for queue_id in claimant.queue_ids} - skipped_queues
@@ -250,7 +257,8 @@ class Dispatcher:
         capacity = registration.connection.capacity_after(ended)
         if not capacity:
             return None
-        # A finish may free the permit that a queue waits for. Its hint comes after the commit, too late for this claim.
+        # A finish may free the permit that a queue waits for. The hint about that permit comes only after the commit,
+        # which is too late for a claim in the same transaction. So resume those queues now.
         limited_queues = self._last_claims.limited_queues
         for queue_id in limited_queues.intersection(registration.claimant.queue_ids):
             self._scheduler.announce_work(queue_id=queue_id)
@@ -295,8 +303,8 @@ class Dispatcher:
     def _throttle(self, application_id: str) -> None:
         """Gives the application no further turn until the throttle admits it, which is usually at once.
 
-        The claim that has just begun is not delayed. It already counts towards `claims_at_once`, so other applications
-        would have to wait with it.
+        The throttle delays the application's next claim, not the one that has just begun. That claim already counts
+        towards the server's limit of running claims, so delaying it would also delay other applications.
         """
         self._scheduler.set_throttled(application_id, is_throttled=True)
         self._admit(application_id, partial(self._end_throttling, application_id))
@@ -337,6 +345,7 @@ class Dispatcher:
             connection.deliver(offers)  # A connection that has closed releases them.
 
     def _report_to_scheduler(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
+        """Tells the scheduler what the claim found, so that it can decide whether to suspend the queues."""
         if outcome.may_have_more:  # Announcing work first keeps the scheduler from suspending the queues.
             for queue_id in turn.queue_ids:
                 self._scheduler.announce_work(queue_id=queue_id, is_certain=False)
@@ -352,8 +361,8 @@ class Dispatcher:
 
     def _set_timers_to_claim_again(self, turn: ClaimTurn, outcome: ClaimOutcome, *, prefetches: bool) -> None:
         """Arranges another claim for tasks that the worker may take after some time, which no hint would announce."""
-        # The other workers may not take the tasks that were left to them. A worker that prefetches needs no timer: it
-        # leaves tasks only when its slots are full, so its next finish causes a claim.
+        # If the other workers do not take the tasks that were left to them, this worker must. A worker that prefetches
+        # needs no timer: it leaves tasks only when its slots are full, so its next finish causes a claim.
         if outcome.left_to_others and not prefetches:
             self._claim_again_after(self._patience_seconds + _TIMER_SLACK_SECONDS, turn)
         # A start rate or a hold allows the next start at `retry_at`.
@@ -385,4 +394,5 @@ class Dispatcher:
 
     @property
     def claims_running(self) -> int:
+        """The number of claims that have not ended. A server that shuts down waits for them."""
         return len(self._running_claims.tasks)

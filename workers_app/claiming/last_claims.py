@@ -3,6 +3,9 @@
 The scheduler suspends a queue after such a claim, until the next cycle. Suppose that the queue has a backlog, but has
 reached its `max_running`. When one of its tasks ends, the next should start at once. In a queue that is simply empty,
 the end of a task changes nothing, and a claim would be wasted. Only the reason tells the two apart.
+
+The dispatcher calls `record` after each claim. It calls the later methods when a permit or a slot is freed, or when a
+worker's load changes.
 """
 
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, EmptyReason
@@ -19,12 +22,22 @@ class LastClaims:
 
     def __init__(self, scheduler: ClaimScheduler) -> None:
         self._scheduler = scheduler
-        self.backlogged_queues: set[str] = set()  # The claim got all the tasks that it asked for.
-        self.exhausted_queues: set[str] = set()  # The claim asked for more tasks than there were.
-        self.limited_queues: set[str] = set()  # A limit may have stopped the claim.
+        # The claim got all the tasks that it asked for. A busy server reads no events about new tasks in these queues,
+        # because the next free slot causes a claim anyway.
+        self.backlogged_queues: set[str] = set()
+        # The claim asked for more tasks than there were, so a worker may be idle. A transaction that accepts a task
+        # tries to claim it at once only in these queues (`new_work.py`).
+        self.exhausted_queues: set[str] = set()
+        # A limit may have stopped the claim. `permit_freed` resumes these, and the dispatcher asks for the events of
+        # other servers that free their permits.
+        self.limited_queues: set[str] = set()
         self.limited_applications: set[str] = set()
-        self._queues_needing_free_slot: set[str] = set()  # The next task is probably too slow to be prefetched.
-        self._queues_left_to_others: set[str] = set()  # The claim took only its worker's share (`spreading.py`).
+        # The next task's fairness key has had a slow task lately. Prefetching is meant for short tasks, so the claim
+        # left this one until the worker has a free slot.
+        self._queues_needing_free_slot: set[str] = set()
+        # The claim had room for more tasks, but left them to less busy workers. The part of the waiting tasks that a
+        # worker may take is its *share* (`spreading.py`).
+        self._queues_left_to_others: set[str] = set()
 
     # -- What claims have found
 
@@ -52,6 +65,7 @@ class LastClaims:
             self.limited_applications.add(turn.claimant.application_id)
 
     def record_failure(self, turn: ClaimTurn) -> None:
+        """Forgets the backlog of a failed claim's queues, so that the server reads their events again."""
         self.backlogged_queues.difference_update(turn.queue_ids)
 
     # -- What has changed since
@@ -66,6 +80,8 @@ class LastClaims:
             self._scheduler.announce_work(application_id=hint.application_id)
         if hint.resource_key:
             # The queues of a namespace share its resource keys, so the task that gets the permit may be in any of them.
+            # `resource_key=True` selects the workers that accept tasks with resource keys. Perhaps no task waits for
+            # the key, so the work is not certain, and a worker claims only if it has a speculative claim left.
             self._scheduler.announce_work(namespace_id=hint.namespace_id, resource_key=True, is_certain=False)
 
     def slot_freed(self, claimant: Claimant) -> None:
@@ -81,7 +97,10 @@ class LastClaims:
             self._scheduler.announce_work(queue_id=queue_id)
 
     def worker_left(self, claimant: Claimant) -> None:
-        """Lets other workers take its share, and forgets whether its queues had a backlog."""
+        """Lets other workers take this worker's share, and forgets what the last claims found in its queues.
+
+        It may have been their only worker here. Then no free slot will claim their backlog, and no idle worker waits.
+        """
         self.shares_changed(claimant)
         self.exhausted_queues.difference_update(claimant.queue_ids)
         self.backlogged_queues.difference_update(claimant.queue_ids)

@@ -66,6 +66,7 @@ class Peers:
         return Demand(counts[None], slots)
 
     def _connected(self, tx: Tx, namespace_id: str) -> list[Worker]:
+        """Returns the namespace's workers, from the cache if they were read within the last second."""
         read_at, workers = self._workers.get(namespace_id, (0, []))
         if not 0 <= tx.now_us - read_at < _CACHED_US:
             workers = workers_at(tx.now_us, [namespace_id])

@@ -57,8 +57,8 @@ class Registration:
             share = self._share(turn, now)
         else:
             allocate = self.silent_filter.restrict(allocate, turn.queue_ids, now)
-            # A claim that stops at a slow key's task is repeated at once if a slot is free. The filter may keep the
-            # slots free, so such a claim would repeat without pause.
+            # Slow keys are ignored for a silent worker. A claim that stops at a slow key's task is repeated at once if
+            # a slot is free. The filter may refuse every task, so the slot would stay free and the claims never pause.
             slow_keys = frozenset()
             share = None
         return ClaimRequest(

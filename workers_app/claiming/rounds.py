@@ -13,6 +13,10 @@ two turns of the other, however many queues and connections they have.
 
 Only what is servable takes part. A waitlist is servable if a claim may run for one of its connections now, and a queue
 if one of its waitlists is. An application needs a servable queue, and must be neither throttled nor claiming already.
+
+The classes follow these levels from the bottom up: `Connection`, `Waitlist`, `Queue` and `Application`. `waitlists.py`
+and `scheduler.py` change their fields, and then call `ApplicationRoundRobin.refresh` or `refresh_application`. For each
+claim, the scheduler calls `first` to see whose turn it is, `take` to use that turn, and `ended` afterwards.
 """
 
 from __future__ import annotations
@@ -32,8 +36,9 @@ QueueKey = tuple[str, tuple[str, ...]]  # (namespace, queue ids)
 class WaitlistKey(NamedTuple):
     """Identifies the connections for which a claim would return the same tasks, so that they share an empty result.
 
-    A task is urgent if it has a priority above 0 in a STRICT namespace. Connections with no free slot for one have a
-    separate waitlist, because their empty result says nothing about urgent tasks. So do silent workers.
+    A task is urgent if it has a priority above 0 in a STRICT namespace. Connections with no free slot for an urgent
+    task have a separate waitlist, because their empty result says nothing about urgent tasks. Silent workers also have
+    their own, because their claims pass over tasks that other workers could take.
     """
 
     namespace_id: str
@@ -111,6 +116,7 @@ class Connection:
         return self.last_claim_was_full and self.capacity_grew_since_claim
 
     def subtract_capacity(self, claimed: int) -> None:
+        """Reduces the request by the claimed tasks. They are all assumed to be urgent, which is the safe guess."""
         self.free_capacity = max(0, self.free_capacity - claimed)
         if self.urgent_capacity is not None:
             self.urgent_capacity = max(0, self.urgent_capacity - claimed)
@@ -146,7 +152,8 @@ class Waitlist:
     paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
     is_suspended: bool = False  # its last claim found nothing more
     expects_work: bool = False  # tasks are known to be waiting, so its next claim is not speculative
-    announced_since_claim: Announced = Announced.NOTHING  # since its last claim began, which may have missed that work
+    # The work that was announced after its last claim began. That claim may have missed it.
+    announced_since_claim: Announced = Announced.NOTHING
     claims_that_left_tasks: int = 0  # the claims in a row that left tasks to other workers (`spreading.py`)
 
     def claim_began(self) -> None:
@@ -198,8 +205,13 @@ class Waitlist:
     def another_may_take_left_tasks(self) -> bool:
         """Whether the last claim left tasks to other workers, and one with a free slot has not yet had its turn.
 
-        For example, A, B and C all have free slots. After the claims of A and B, the two connections A and C are
-        waiting, so one has not tried. After the third claim only two are waiting, A and B, and both have tried.
+        The scheduler asks this at the end of a claim, before that claim's connection is back on the waitlist. Suppose
+        that A, B and C have free slots, and that each claim leaves tasks:
+
+            claim of   claims in a row   waiting   result
+            A          1                 B, C      True
+            B          2                 C, A      True, because C has not tried
+            C          3                 A, B      False
         """
         if not self.claims_that_left_tasks:
             return False

@@ -217,6 +217,7 @@ class ClaimScheduler:
         return self._begin_turn(waitlist, connection)
 
     def _is_claim_due(self) -> bool:
+        """Whether a request can be served, and the server has room for another running claim."""
         return self._round_robin.has_servable_request and len(self._running) < self.limits.claims_at_once
 
     def _begin_turn(self, waitlist: Waitlist, connection: Connection) -> ClaimTurn:

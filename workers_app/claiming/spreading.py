@@ -1,12 +1,17 @@
 """Spreads a spike of tasks over the workers, by limiting each claim to its worker's share.
 
-A *spike* is more tasks than the worker has finished in the last second. Without a limit, the first worker to claim
-would take them all while others stay idle. The dispatcher passes `Spreading.for_claim` to each claim, and
-docs/internals/decisions/spreading.md gives the reasons.
+Suppose that 20 slow tasks arrive at once, and that two workers have 20 free slots each. Without a limit, the first
+worker to claim would take them all while the other stays idle. With it, that worker takes its *share* of 10, and
+*leaves* the rest to the other. docs/internals/decisions/spreading.md gives the reasons.
 
-A claim *leaves* the candidates beyond its share to other workers. A worker that prefetches has a *reserve* of tasks
-beyond its slots. It leaves only the tasks that would wait in the reserve while another worker has a free slot. Most
-claims are neither for a spike nor for a reserve, and take all their candidates without reading the other workers' load.
+Each claim gets a function from `Spreading.for_claim`, and calls it with the tasks that it could take (its candidates):
+
+1. Most claims take all their candidates, without reading the other workers' load. A claim checks that load only for a
+   *spike*, which is more tasks than the worker has finished in the last second, or for tasks that it has left before.
+   If the worker prefetches, the claim checks only if some candidates would have to wait in the worker's reserve.
+2. The check reads how many tasks wait and how busy the others are. `even_share` or `prefetch_share` gives the share.
+3. If a task that was left is still there after `patience_seconds`, the others are not taking it. This worker then takes
+   everything for a while.
 """
 
 from bisect import bisect_left
@@ -40,22 +45,27 @@ class Spreading:
         self._peers = peers
         self._patience_seconds = patience_seconds
         self._ended_at: deque[float] = deque()  # the times of the recent finishes
-        self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}  # when a task was first left, by queues
+        # For the queues of each claim that left tasks: when each of its candidates was first seen by such a claim.
+        self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}
         self._suspended_until = -inf  # Until then, claims take all their candidates.
 
     def attempts_ended(self, count: int, now: float) -> None:
+        """Records that `count` attempts of this worker have just finished, for `_is_spike`."""
         self._ended_at.extend([now] * count)
         self._forget_old_ends(now)
 
     def for_claim(self, queue_ids: tuple[str, ...], own: Slots, now: float, *, prefetches: bool = False) -> Share:
-        """Returns the `ClaimRequest.share` of one claim. That function runs in the claim's thread."""
+        """Returns the function that limits one claim to this worker's share. It runs in the claim's thread.
+
+        `own` has this worker's slots, and `prefetches` says whether it has a reserve.
+        """
         self._forget_old_ends(now)
         ended = len(self._ended_at)
 
         def share(tx: Tx, candidates: Sequence[Candidate]) -> int:
             """Returns how many of the candidates the claim may take."""
             arrivals = [(candidate.task_id, candidate.available_at) for candidate in candidates]
-            left_at = self._left_at.pop(queue_ids, {})
+            left_at = self._left_at.pop(queue_ids, {})  # It is stored again below if this claim leaves tasks too.
             waits_of_left_tasks = [now - left_at[arrival] for arrival in arrivals if arrival in left_at]
             if waits_of_left_tasks and max(waits_of_left_tasks) >= self._patience_seconds:
                 self._suspended_until = now + SUSPENSION_SECONDS  # The other workers did not take them.
@@ -76,7 +86,7 @@ class Spreading:
 
             if count < len(candidates):
                 self._left_at[queue_ids] = {arrival: left_at.get(arrival, now) for arrival in arrivals}
-            elif prefetches:
+            elif prefetches:  # There are enough tasks for everybody, so the next claims need not count them.
                 self._suspended_until = now + BACKLOG_SECONDS
             return count
 
@@ -98,7 +108,10 @@ def _is_spike(candidates: Sequence[Candidate], owned: int, ended: int) -> bool:
 
 
 def even_share(own: Slots, demand: Demand) -> int:
-    """Returns how many of the waiting tasks a worker gets, if each goes to a worker that owns the fewest."""
+    """Returns how many of the waiting tasks a worker gets, if each goes to a worker that owns the fewest.
+
+    For example, this worker owns 1 task, its peer owns 5, and 6 are waiting. Both end up with 6, so this one gets 5.
+    """
 
     def room_below(level: int) -> int:
         """Counts the tasks that it takes to fill every worker up to `level` tasks."""
@@ -116,4 +129,6 @@ def prefetch_share(own: Slots, demand: Demand) -> int:
     """
     free_elsewhere = sum(peer.free for peer in demand.peers)
     is_backlog = demand.waiting >= own.total + free_elsewhere
-    return CAPACITY_MAX if is_backlog else max(own.free, demand.waiting - free_elsewhere)  # No worker can take more.
+    if is_backlog:
+        return CAPACITY_MAX  # No worker can take more, so this is no limit.
+    return max(own.free, demand.waiting - free_elsewhere)

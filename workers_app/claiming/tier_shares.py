@@ -5,14 +5,19 @@ of the claim's limit reaches the next tier. Inside a tier the queues that have s
 three stages:
 
 1. one each, while the limit allows;
-2. up to `limit × weight / Σ weight`, rounded down;
+2. up to a target of `limit × weight / Σ weight`, rounded down;
 3. the rest, one by one, which also passes a queue's unused share to the others.
 
-Each task is one *pick* of a smooth weighted round robin: every competing queue gains its weight as credit, and the
-winner loses the sum of the weights. The stage decides which queues are eligible. The largest credit wins, and the
-smaller queue id breaks a tie. Picks in all stages cost credit, so a queue that loses to rounding in one claim catches
-up in the next, and over time the shares match the weights for any limit. Only stage 1 can skew the shares permanently
-(two queues weighted 3:1 with a limit of 2), so a credit is capped at the sum of the weights.
+For example, with a limit of 8 and two queues weighted 3:1, each gets one task in stage 1. Stage 2 brings them up to
+their targets of 6 and 2.
+
+Within a stage, a smooth weighted round robin *picks* the queue for each task. Before a pick, every queue that has work
+gains its weight as *credit*. Of the queues that the stage allows, the one with the most credit wins, and the smaller
+queue id breaks a tie. The winner pays the sum of the weights.
+
+Credits carry over to the next claim. A queue that loses to rounding in one claim therefore catches up in the next, and
+over time the shares match the weights. Stage 1 is the exception: with a limit of 2, queues weighted 3:1 always get one
+task each. The first queue's credit would then grow without end, so a credit is capped at the sum of the weights.
 
 The dispatcher keeps the credits in memory. An application has at most one running claim on a server (`scheduler.py`),
 so the credits of its namespaces cannot change during a claim.
@@ -80,21 +85,24 @@ class Allocation:
 def _share_tier(
     *, limit: int, available: Mapping[str, int], weights: Mapping[str, int], credits: Mapping[str, int]
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Returns how many tasks each queue gives, in the order of their first picks, and the credits afterwards."""
+    """Divides `limit` tasks of one tier among the queues. `available` has each queue's number of candidates.
+
+    Returns the number of tasks to take from each queue, in the order of the queues' first picks, and the new credits.
+    """
     left = dict(available)
     credit = dict(credits)
     taken: dict[str, int] = {}
     competing = _competing(left, credit)
     total_weight = sum(weights[queue] for queue in competing)
     credit_max = total_weight
-    quotas = {queue: limit * weights[queue] // total_weight for queue in competing}
+    targets = {queue: limit * weights[queue] // total_weight for queue in competing}
 
     for _ in range(limit):
         if not competing:
             break
         unserved = [queue for queue in competing if queue not in taken]
-        below_quota = [queue for queue in competing if taken.get(queue, 0) < quotas[queue]]
-        eligible = unserved or below_quota or competing  # the stages 1, 2 and 3
+        below_target = [queue for queue in competing if taken.get(queue, 0) < targets[queue]]
+        eligible = unserved or below_target or competing  # the stages 1, 2 and 3
         for queue in competing:
             credit[queue] += weights[queue]
         winner = min(eligible, key=lambda queue: (-credit[queue], queue))

@@ -150,7 +150,11 @@ class Waitlists:
     def announce_work(
         self, locations: Sequence[Location], *, handler_ref: int | None, resource_key: bool, is_certain: bool
     ) -> None:
-        """Resumes the waitlists that are in all of `locations` and could run the task. The narrowest must be first."""
+        """Resumes the waitlists that are in all of `locations` and could run the task. No location means everywhere.
+
+        Only the waitlists of the first location are examined, so it should be the narrowest. `handler_ref` is the
+        task's handler, if that is known, and `resource_key` says that the task has a resource key.
+        """
         candidates = self._by_location.get(locations[0], {}) if locations else self._by_key.values()
         for waitlist in tuple(candidates):
             if waitlist.is_aware_of_work:  # This is common, because a batch announces each of its tasks.

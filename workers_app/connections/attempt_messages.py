@@ -1,14 +1,19 @@
 """Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
 
-Each message has a list of *items*, one for each attempt. Malformed items are answered here. The others go to the
-server's commit queues (`commit_queues.py`), and their results update the connection's record of the attempts that it
-owns. `session.py` calls this module and sends the answers.
+`session.py` calls the method of the same name, and sends the answer. Each message has a list of *items*, one for each
+attempt, and all five methods follow the same course:
 
-A *late result* is a success that is reported after its lease has ended. If the task has become UNKNOWN meanwhile, it
-can still resolve the task. An application is *flooding* if it overloads the server with more requests than can wait.
+1. `_commit` answers the malformed items itself, and passes the others to a commit queue (`commit_queues.py`).
+2. The results update `owned`, the connection's record of its attempts. The answer LOST, or LEASE_LOST to a `start`,
+   means that the worker no longer has the attempt.
 
-The answer LOST says that the worker no longer has the attempt. A refused `start` says the same with LEASE_LOST. A
-finish may name a reservation as `next`, to start it in the slot that the finish frees.
+Some messages need more:
+
+- The answer to `renew` is delayed if the worker renews far too often. The delay is longer if its application is
+  *flooding*, that is, overloads the server with more requests than can wait.
+- A `finish` may name a reservation as `next`, to start it in the slot that the finish frees.
+- A `step` or `finish` may report a success after the lease has ended. If the task has become UNKNOWN meanwhile, this
+  *late result* can still resolve it.
 """
 
 import asyncio
@@ -63,7 +68,7 @@ class AttemptMessages:
     starter: Starter  # the worker's identity, as a start records it
     connection_id: str
     load: Load
-    accepts_late_results: bool = False
+    accepts_late_results: bool = False  # as the worker's `hello` has asked
     slow_keys: SlowKeys = field(default_factory=SlowKeys)
     _delayed_answers: int = 0  # how many answers `_delay_answer` is delaying now
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
@@ -124,8 +129,8 @@ class AttemptMessages:
 
     def _note_renewal(self, item: RenewItem, attempt: OwnedAttempt, *, lease_until: int, now_us: int) -> None:
         """Records the new lease, and counts the renewal as early or on time."""
-        # A renewal is early if it extends the lease by less than this. The threshold exceeds every delay in
-        # `_delay_answer`, so that the delay itself cannot make a renewal look on time.
+        # A renewal extends the lease by the time that has passed since the previous one. It is early if that is less
+        # than 3/10 of a lease. `_delay_answer` waits at most 1/4, so its delay cannot make a renewal look on time.
         early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10
         is_progress_due = self._is_progress_due(item, attempt, now_us)
         if lease_until - attempt.lease_until < early_us and not is_progress_due:
@@ -151,7 +156,8 @@ class AttemptMessages:
     def _is_progress_due(self, item: RenewItem, attempt: OwnedAttempt, now_us: int) -> bool:
         """Whether the renewal carries progress, and enough time has passed since the last one to justify it.
 
-        It is always False while the worker's answers are delayed, because the delay itself would make that time pass.
+        Such a renewal counts as on time. While the worker's answers are delayed, none does: the delay alone would put
+        enough time between its renewals, and the worker would seem to have slowed down.
         """
         is_delayed = attempt.early_renewals >= EARLY_RENEWALS_MAX or self.principal.application_id in self.load.flooding
         has_waited = attempt.renewed_at > 0 and now_us - attempt.renewed_at >= PROGRESS_INTERVAL_US
@@ -161,8 +167,10 @@ class AttemptMessages:
         """Delays the answer to an unnecessary renewal, because an immediate answer triggers the next renewal.
 
         The delay is a tenth of a lease, or a quarter while the application is flooding. Only one answer at a time gets
-        the longer delay; more would use up the connection's limit on unanswered messages. A worker measures its lease
-        from the time of its request, so two consecutive delays must be well below one lease.
+        the longer delay, because more would use up the connection's limit on unanswered messages.
+
+        The delay cannot be much longer. A worker counts its lease from when it sent a renewal, and sends the next one
+        only after the answer. One lease must therefore outlast two delays.
         """
         is_longer = self.principal.application_id in self.load.flooding and not self._delayed_answers
         self._delayed_answers += 1
@@ -185,12 +193,12 @@ class AttemptMessages:
 
     def _is_late(self, item: Item, result: Result) -> bool:
         """Whether the item was answered LOST, but may still count as a late result."""
-        is_known = item.ref.task_id != attempt_items.UNKNOWN_TASK
+        is_known = item.ref.task_id != attempt_items.UNKNOWN_TASK  # The attempt's task was found.
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
         """Stores the outcomes of attempts, and starts the reservations that the items name as `next`."""
-        for item in items:
+        for item in items:  # Progress that is being written must commit first, or it would be discarded.
             if (progress_written := self._progress_writes.get(item.attempt_id)) is not None:
                 await progress_written.wait()
         for item in items:
@@ -270,7 +278,10 @@ class AttemptMessages:
         return results
 
     async def release_unstarted(self, attempts: Sequence[OwnedAttempt]) -> list[str]:
-        """Releases unstarted attempts on the server's initiative. Returns the ids of the released attempts."""
+        """Releases unstarted attempts on the server's initiative. Returns the ids of the released attempts.
+
+        One of them may count as running, if its claim has started it but its offer has not been sent.
+        """
         items = [Item(attempt.as_ref(self.principal.namespace_id)) for attempt in attempts]
         for attempt in attempts:
             if attempt.is_running:
@@ -302,9 +313,11 @@ class AttemptMessages:
     def _forget(self, ref: AttemptRef, *, running: bool | None = None) -> None:
         """Drops an attempt whose fencing token the database no longer accepts.
 
-        A message with another token says nothing about the attempt that is owned here. `running` says whether the
-        refused message was for a running or a reserved attempt; None means either. An attempt in the other state is
-        kept, because the message may have been refused only for that reason, and the right one may still come.
+        The attempt is kept if the refused message had another token, because that says nothing about this attempt.
+
+        It is also kept if the message did not suit its state. `running` is True if the message was meant for a running
+        attempt, False if for a reservation, and None if the state does not matter. For example, a `renew` for a
+        reservation is refused, but the reservation is still valid and the worker may yet start it.
         """
         attempt = self.owned.find(ref)
         if attempt is not None and running in (None, attempt.is_running):

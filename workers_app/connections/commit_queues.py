@@ -102,7 +102,10 @@ class CommitQueues:
         self.step: CommitQueue[StepItem] = CommitQueue(in_thread(_record_steps), self.pool, load=load)
 
     async def _cycle(self, items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
-        """Commits one batch of the dispatch loop, together with a claim if the dispatcher lends one."""
+        """Commits one batch of the dispatch loop, together with a claim if the dispatcher lends one.
+
+        This is the transaction of the queue `dispatch`, so `key` is the application of all the items.
+        """
         finishes = [item for item in items if isinstance(item, FinishItem)]
         successor_queues = {item.successor_queue_id for item in finishes if item.successor_queue_id}
         finishes_by_connection = Counter(item.connection_id for item in finishes)
@@ -145,7 +148,8 @@ def _may_retry_in_parts(error: BaseException) -> bool:
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:
     """Fills in the task ids that the connections did not know, in place, and returns the items.
 
-    An attempt that the database does not know either keeps `UNKNOWN_TASK`, and is later answered LOST.
+    A worker names only the attempt, and its connection knows the task only while it owns that attempt. If the database
+    cannot find the attempt, the task id stays `UNKNOWN_TASK`, and the item is later answered LOST.
     """
     unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)  # by namespace and scope
     for item in items:

@@ -102,7 +102,10 @@ class Batcher(Generic[Item, Result]):
         return await request.results
 
     def _flush(self, queue: _Queue[Item, Result]) -> None:
-        """Starts transactions for the waiting requests, or sets a timer if they must wait for a running one."""
+        """Starts transactions for the waiting requests, or sets a timer if they must wait for a running one.
+
+        While a transaction of this key runs, a second one starts only if the first is overdue and a thread is idle.
+        """
         while queue.waiting:
             if queue.active:
                 remaining = self._seconds_until_concurrent(queue)
@@ -118,7 +121,8 @@ class Batcher(Generic[Item, Result]):
             batch = self._take(queue)
             if batch:
                 self._start(queue, batch, pool)
-        if not queue.active and queue.timer is None and self._queues.get(queue.key) is queue:
+        is_unused = not queue.active and queue.timer is None
+        if is_unused and self._queues.get(queue.key) is queue:  # A newer queue may have replaced this one.
             del self._queues[queue.key]
 
     def _seconds_until_concurrent(self, queue: _Queue[Item, Result]) -> float:
@@ -137,7 +141,10 @@ class Batcher(Generic[Item, Result]):
         self._flush(queue)
 
     def _take(self, queue: _Queue[Item, Result]) -> list[_Request[Item, Result]]:
-        """Removes and returns the oldest requests that fit into one batch, skipping canceled requests."""
+        """Removes and returns the oldest requests that fit into one batch, skipping canceled requests.
+
+        The first request is taken even if it has more than `items_max` items, because a request is never split.
+        """
         batch: list[_Request[Item, Result]] = []
         count = 0
         while queue.waiting:

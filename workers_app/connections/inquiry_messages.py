@@ -36,6 +36,7 @@ class InquiryMessages:
         self._pool = pool
 
     def can_answer_any(self, due: Iterable[Subject]) -> bool:
+        """Whether the worker serves one of these subjects, and has declared a way to answer its inquiries."""
         return any(map(self._respondent.can_answer, due))
 
     def runs(self, subject: Subject) -> bool:

@@ -1,17 +1,16 @@
 """Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start.
 
-    request_tasks() -> the dispatcher claims tasks -> deliver(offers) -> one `offer` message for each
+A worker runs tasks in *slots* and prefetches more into its *reserve*. Its *capacity* is both together. This module
+keeps that capacity filled:
 
-An *offer* is the message that sends a claimed task to a worker. A worker is *silent* if it has lost a lease or a
-reservation and has sent nothing since; it then gets only tasks that others leave (`claiming/silent_workers.py`).
+1. `request_tasks` tells the dispatcher how many tasks the worker can take (`capacity.py`). It does not wait.
+2. The dispatcher claims tasks. For that it reads properties such as `slots`, `slow_keys` and `starter_for_claims`.
+3. The dispatcher calls `deliver`, which sends one `offer` message for each task, in order (`offer_queue.py`).
+4. A task that cannot start here is *released*, which returns it to its queue. If the worker has already received the
+   offer, it is also sent a `revoke` message.
 
-Nothing here waits for a claim. All code runs on the event loop.
-
-- `capacity.py` calculates how many tasks the worker can take.
-- `offer_queue.py` sends the offers in order.
-
-A worker runs tasks in *slots* and prefetches more into its *reserve*. Its *capacity* is both together. To *release* a
-task is to return it to its queue; to *revoke* it is to also tell a worker that has received its offer.
+A worker that has lost a lease or a reservation, and has sent nothing since, may be frozen. Such a *silent* worker gets
+only the tasks that others leave (`claiming/silent_workers.py`). All code here runs on the event loop.
 """
 
 import asyncio
@@ -44,7 +43,8 @@ SILENCE_US_MAX = 60 * US_PER_SECOND
 class Offers:
     """Keeps one worker supplied with tasks. It implements `WorkerConnection` (`claiming/registrations.py`).
 
-    `on_released` is called after tasks were released because they could not be offered.
+    `on_released` is called after tasks were released because they could not be offered. The session then requests
+    other tasks, or completes a drain.
     """
 
     def __init__(
@@ -92,6 +92,7 @@ class Offers:
     # -- Requests
 
     def resize(self, total: int, reserve: int) -> None:
+        """Applies the worker's `resize` message. `reserve` is a part of `total`."""
         self.capacity = self.capacity._replace(total=total, reserve=reserve)
         self.request_tasks()
 
@@ -123,7 +124,8 @@ class Offers:
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
         """The fairness keys, each with its queue, that a claim must keep from filling the reserve."""
-        # A key is slow if its latest task here was. STRICT ignores that, so that no urgent task is passed over.
+        # A key is slow if its latest task on this worker took long. In a STRICT namespace no key counts as slow,
+        # because skipping its tasks could pass over an urgent one.
         if not self.reserve or self._is_strict:
             return frozenset()
         return self._attempts.slow_keys.current(self._attempts.clock.now_us())
@@ -191,7 +193,10 @@ class Offers:
             asyncio.get_running_loop().call_soon(self.request_tasks)
 
     async def _release_unsent(self, attempts: Sequence[OwnedAttempt]) -> None:
-        """Releases the attempts whose offer is unsent. One that is sent before its release commits is revoked."""
+        """Releases those of the attempts whose offer has not been sent.
+
+        An offer may still go out while the release commits. `revoke` then tells the worker.
+        """
         await self.revoke([attempt for attempt in attempts if not attempt.is_delivered], RevokeReason.CAPACITY)
         self._on_released()
 
@@ -251,7 +256,8 @@ class Offers:
 def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
     """Whether the offer is still unsent, and might reach the worker too late to be started or renewed.
 
-    That is so once half of a reservation has passed, or a sixth of the lease of an attempt that its claim has started.
+    A reservation is stale after half of its time. An attempt that its claim has started is stale after a sixth of its
+    lease.
     """
     if attempt.is_delivered:
         return False

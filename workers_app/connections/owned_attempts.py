@@ -145,7 +145,10 @@ class OwnedAttempts:
         return [attempt for attempt in newest_first if not (attempt.is_running and attempt.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
-        """Removes the expired timers, and returns the attempt id and the reason for the worker of each."""
+        """Removes the expired timers, and returns the attempt id and the reason of each.
+
+        The timer of a dropped attempt is discarded, and that of a lease that was renewed is set again.
+        """
         found = []
         while self._expiries and self._expiries[0][0] <= now_us:
             _, _, attempt_id, reason = heapq.heappop(self._expiries)

@@ -174,6 +174,7 @@ class Session:
             await self._in_db_thread(lambda: logs.append(lines))
 
     async def _resize(self, message: client_messages.Resize) -> None:
+        """Applies the worker's new capacity, and revokes the reservations that no longer fit."""
         slots_before = self.offers.capacity.slots
         self.offers.resize(message.capacity, message.reserve)
         if self.offers.capacity.slots != slots_before:
@@ -181,6 +182,7 @@ class Session:
         await self.offers.revoke_excess()
 
     def drain_for_shutdown(self) -> None:
+        """Asks the worker to move to another server, because this one is shutting down."""
         was_draining = self.drains.has_begun
         self.drains.for_shutdown()
         if self.drains.has_begun and not was_draining:
@@ -216,8 +218,8 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # `lease_lost` marks the worker as silent. If a task's event caused this call, `reason` is only the task's
-            # new state, such as CANCELED, even if the lease had expired. So the lease's time is checked too.
+            # A worker that lets a lease expire is marked as silent. `reason` does not always reveal that: if a task's
+            # event caused this call, it is the task's new state, such as CANCELED. So the lease's time is checked too.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.

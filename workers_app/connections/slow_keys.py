@@ -32,6 +32,7 @@ class SlowKeys:
         """
         self._busy_until = {queue_id: until for queue_id, until in self._busy_until.items() if until > now_us}
         busy_queues = self._busy_until.keys()
+        # The subset test holds if no queue is busy, or only the key's own.
         return frozenset((queue_id, key) for queue_id, key in self._keys if busy_queues <= {queue_id})
 
     def task_finished(self, queue_id: str, key: str | None, *, started_at: int, now_us: int) -> None:

@@ -1,6 +1,7 @@
 """Parses and validates the messages that workers send (`orbit.worker.v1`).
 
-Two kinds of fault are kept apart:
+`parse_client_message` reads a frame's `type`, and `_READERS` has the function for the rest. Most messages have a list
+of *items*, one for each attempt. Two kinds of fault are kept apart:
 
 - A message that does not parse, or has the wrong structure, raises `ProtocolError`; the connection ends.
 - A bad value concerns only its item. The item is marked, and the others are served as usual. A malformed id or
@@ -45,14 +46,15 @@ LOG_LINES_DROPPED_MAX: Final = 1_000_000
 _FENCING_TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _FENCING_TOKEN_MAX: Final = 2**63 - 1
 _ECHO_LENGTH_MAX: Final = 64  # of a malformed `attempt_id`, which the reply echoes and must keep short
-# `JsonNode.plain` is a decoded JSON value in which each number is its text behind a marker. This maps that form of each
-# valid percentage to the integer.
+# The fast path reads `JsonNode.plain`, a decoded JSON value in which each number is a string: a marker and its digits.
+# This maps the strings for 0 to 100 to their integers, so one lookup both checks and converts a percentage.
 _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _REF_MEMBERS: Final = ("attempt_id", "fencing_token")
 _REF_MEMBER_SET: Final = frozenset(_REF_MEMBERS)
 _FINISH_MEMBERS: Final = _REF_MEMBER_SET | {"outcome"}
 _OPTIONAL_MEMBERS: Final = {"resize": ("reserve",), "answer": ("result", "error")}  # by type of message
 
+# The members of a `finish` item that depend on its outcome.
 _REPORT_MEMBERS: Final = (
     *("postponed", "result", "error", "retryable", "retry_requested", "retry_after_ms"),
     *("wait", "snooze"),
@@ -68,6 +70,7 @@ _OUTCOME_MEMBERS: Final = {
     Report.LEASE_ENDED: ("error", {"error"}),
 }
 _OUTCOMES: Final = {outcome.value: outcome for outcome in _OUTCOME_MEMBERS}
+# For each finding of an inquiry: the member that it requires, and those that it allows.
 _FINDING_MEMBERS: Final[dict[Finding, tuple[str | None, set[str]]]] = {
     Finding.DONE: (None, {"result"}),
     Finding.NOT_DONE: (None, set()),
@@ -210,7 +213,7 @@ def parse_client_message(text: str) -> ClientMessage:
         if kind is None or kind not in _READERS:
             raise InvalidArgument.field("type", "is required" if kind is None else "is not a known message type")
         members, read = _READERS[kind]
-        seq = seq or _seq(fields)  # Raises the error that was suppressed above.
+        seq = seq or _seq(fields)  # If `seq` could not be read above, this raises the suppressed error.
         optional = _OPTIONAL_MEMBERS.get(kind, ())
         return read(seq, read_object(node, required=("type", "seq", *members), optional=optional))
     except InvalidArgument as fault:
@@ -270,6 +273,7 @@ def _resize(seq: int, fields: Fields) -> Resize:
 
 
 def _handler(node: JsonNode) -> tuple[Capability, Declaration]:
+    """Reads one of the handlers in `hello`, and how it can find out whether an interrupted attempt took effect."""
     fields = read_object(node, required=Capability._fields, optional=("atomic", "reconcile_after_ms"))
     is_atomic, after_ms = fields.boolean("atomic") or False, fields.integer("reconcile_after_ms")
     require_range(fields.path("reconcile_after_ms"), after_ms, 0, limits.RECONCILE_AFTER_MS_MAX)
@@ -280,6 +284,7 @@ def _handler(node: JsonNode) -> tuple[Capability, Declaration]:
 
 
 def _reply(fields: Fields) -> Reply:
+    """Reads an `answer`: what the worker has found out about an interrupted attempt."""
     task_id, inquiry_id = (read_identity(fields.required_node(name)) for name in ("task_id", "inquiry_id"))
     finding, result, error = _choice(fields, "finding", Finding.__members__), _raw(fields, "result"), _error(fields)
     required, allowed = _FINDING_MEMBERS[finding]
@@ -298,7 +303,7 @@ def _items(
     member = fields.required_node("items")
     if member.kind == "array" and 1 <= member.size <= limits.MESSAGE_ITEMS_MAX:
         parsed = tuple(filter(None, map(read_fast, member.plain)))
-        if len(parsed) == member.size:
+        if len(parsed) == member.size:  # The fast path has accepted every item.
             return parsed
     elements = read_array(member, at_least=1, at_most=limits.MESSAGE_ITEMS_MAX)
     return tuple(read_fast(element.plain) or read(element) for element in elements)
@@ -340,6 +345,7 @@ def _fast_renew_item(value: Any) -> RenewItem | None:
 
 
 def _fast_finish_item(value: Any) -> FinishItem | None:
+    """Reads a success whose result is missing or null. Any other result needs its exact text."""
     ref = _fast_ref(value, _FINISH_MEMBERS, "result", "next")
     if ref is None or value["outcome"] != Report.SUCCEEDED or value.get("result") is not None:
         return None
@@ -366,6 +372,7 @@ def _token(text: str) -> int:
 
 
 def _bare_item(node: JsonNode) -> Item:
+    """Reads an item that only names an attempt."""
     return Item(_ref(read_object(node, required=_REF_MEMBERS)))
 
 
@@ -411,6 +418,7 @@ def _step_item(node: JsonNode) -> StepItem:
 
 
 def _step_fault(item: StepItem, *, has_reconcile: bool) -> OrbitError | None:
+    """Returns the first reason to refuse a step's item, or None if it is valid."""
     if reason := printable_fault(item.name, length_max=limits.NAME_LENGTH_MAX):
         return InvalidArgument.field("name", reason)
     if item.name.startswith(limits.SIGNAL_PREFIX):
@@ -427,6 +435,7 @@ def _step_fault(item: StepItem, *, has_reconcile: bool) -> OrbitError | None:
 
 
 def _finish_item(node: JsonNode) -> FinishItem:
+    """Reads an attempt's outcome. `item.fault` is set if the members do not suit the outcome or break a limit."""
     fields = read_object(node, required=(*_REF_MEMBERS, "outcome"), optional=(*_REPORT_MEMBERS, "next"))
     item = FinishItem(_ref(fields), _choice(fields, "outcome", _OUTCOMES), _raw(fields, "result"))
     if item.outcome is Report.SUCCEEDED and item.result is None:
@@ -447,7 +456,7 @@ def _finish_item(node: JsonNode) -> FinishItem:
         item.next = _ref(next_attempt)
     if item.outcome is Report.WAITING:
         snooze = fields.object("snooze", required=("after_ms",), optional=("hold",))
-        if snooze:
+        if snooze:  # A snooze stands in for `wait`, and allows no other member of a report.
             hold = _choice(snooze, "hold", _HOLDS) if "hold" in snooze else None
             item.snooze = attempt_items.Snooze(snooze.required_integer("after_ms"), hold)
             item.fault = _snooze_fault(item.snooze, fields)
@@ -468,14 +477,15 @@ def _error(fields: Fields) -> ErrorReport | None:
 
 
 def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
-    """Parses what a task waits for. Returns either that or its fault."""
+    """Parses what a task waits for. Returns `(wait, None)`, or `(None, fault)` if a value is not allowed."""
     if not wait.names():
         return None, InvalidArgument.field("wait", "must specify what to wait for: until, signals or children")
     until, signals = wait.instant("until"), wait.node_of("signals")
     names: tuple[str, ...] = ()
     if signals is not None:
         # Accept an array of any length here, so that a wrong length refuses only the item and not the whole message.
-        names = tuple(map(_text, read_array(signals, at_most=signals.size if signals.kind == "array" else 0)))
+        actual_length = signals.size if signals.kind == "array" else 0
+        names = tuple(map(_text, read_array(signals, at_most=actual_length)))
         if not 1 <= len(names) <= limits.WAIT_SIGNALS_MAX:
             return None, InvalidArgument.field("wait.signals", f"must have 1 to {limits.WAIT_SIGNALS_MAX} elements")
         for index, name in enumerate(names):
@@ -494,7 +504,10 @@ def _snooze_fault(snooze: attempt_items.Snooze, fields: Fields) -> OrbitError | 
 
 
 def _combination_fault(case: str, required: str | None, allowed: set[str], fields: Fields) -> OrbitError | None:
-    """Returns the fault if a report lacks the member that `case` requires, or has one that it does not allow."""
+    """Returns the fault if a report lacks the member `required`, or has one that is not `allowed`.
+
+    `case` names the kind of report in the error message, such as "outcome FAILED".
+    """
     for name in _REPORT_MEMBERS:
         if name in fields and name not in allowed:
             return InvalidArgument.field(name, f"is not allowed with {case}")

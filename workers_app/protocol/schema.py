@@ -6,6 +6,9 @@ Both are made from the limits and enums that the codec uses; the tests validate 
 The worker is the *client*, and an *item* is the part of a message that concerns one attempt. If an item breaks a limit
 on length or size, or combines members wrongly, the server refuses only that item. Any other client message that does
 not validate ends the connection with the close code 4400 (`CloseCode.PROTOCOL`).
+
+`_definitions` collects the named schemas, and `ref(name)` refers to one of them. `exact_object(required, optional)`
+describes an object that may have only those members, and `described(schema, text)` adds a description.
 """
 
 import json
@@ -134,7 +137,7 @@ def _values() -> dict[str, Schema]:
             "description": f"Printable characters. Must not start with `{limits.SIGNAL_PREFIX}`.",
         },
         "recorded_step": {"oneOf": [exact_object(open_step), exact_object(done_step)]},
-        "held_item": _attempt(),
+        "held_item": _attempt(),  # an item that only names one of the worker's attempts
         "error_report": exact_object(
             {
                 "code": _text(limits.ERROR_CODE_LENGTH_MAX, at_least=1),
@@ -142,7 +145,7 @@ def _values() -> dict[str, Schema]:
             },
             {"details": _any_json(f"At most {limits.ERROR_DETAILS_BYTES_MAX} bytes.")},
         ),
-        "lost": _item("LOST"),
+        "lost": _item("LOST"),  # the result for an attempt that the worker no longer has
         "waiting_time": integer(
             0, limits.RECONCILE_AFTER_MS_MAX, description="Milliseconds before an inquiry's NOT_DONE counts."
         ),
@@ -150,6 +153,7 @@ def _values() -> dict[str, Schema]:
 
 
 def _client_messages() -> dict[str, Schema]:
+    """The schemas of the worker's messages by name, apart from those about inquiries."""
     held_items = _items(ref("held_item"))
     flag = {"type": "boolean", "default": False}
     progress = exact_object({"percent": integer(0, 100)}, {"message": _text(limits.PROGRESS_MESSAGE_LENGTH_MAX)})
@@ -160,16 +164,37 @@ def _client_messages() -> dict[str, Schema]:
     dropped = integer(
         0, LOG_LINES_DROPPED_MAX, default=0, description="The number of lines dropped before these lines."
     )
+    reserve = integer(
+        0, limits.CAPACITY_MAX, default=0, description="The part of `capacity` that is beyond the worker's slots."
+    )
+    unstarted = described(flag, "The offer included `started`, but the worker has not run the task.")
+    return {
+        "hello": {
+            "description": (
+                "The first message, which must arrive within 5 seconds. Set `session_id` to resume an earlier session."
+            ),
+            **_hello(flag),
+        },
+        "heartbeat": _request("heartbeat"),
+        "resize": _request("resize", {"capacity": integer(0, limits.CAPACITY_MAX)}, {"reserve": reserve}),
+        "drain": _request("drain"),
+        "start": _request("start", {"items": held_items}),
+        "release": _request("release", {"items": _items(_attempt({}, {"unstarted": unstarted}))}),
+        "log": _request("log", {"items": _items(_attempt({"text": log_text}, {"dropped": dropped}))}),
+        "renew": _request("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
+        "step": _request("step", {"items": _items({"oneOf": _step_items()})}),
+        "finish": _request("finish", {"items": _items({"oneOf": _finish_items()})}),
+    }
+
+
+def _hello(flag: Schema) -> Schema:
+    """The schema of `hello`. `flag` is the schema of a boolean that is false by default."""
     atomic = described(flag, "The handler commits a completion record with its work. Excludes `reconcile_after_ms`.")
     handler = exact_object(
         {"handler": ref("name"), "handler_version": ref("name")},
         {"atomic": atomic, "reconcile_after_ms": ref("waiting_time")},
     )
-    reserve = integer(
-        0, limits.CAPACITY_MAX, default=0, description="The part of `capacity` that is beyond the worker's slots."
-    )
-    unstarted = described(flag, "The offer included `started`, but the worker has not run the task.")
-    hello = exact_object(
+    return exact_object(
         {
             "type": {"const": "hello"},
             "protocol": {"const": PROTOCOL_VERSION},
@@ -199,23 +224,6 @@ def _client_messages() -> dict[str, Schema]:
             "sdk": _text(limits.SDK_NAME_LENGTH_MAX),
         },
     )
-    return {
-        "hello": {
-            "description": (
-                "The first message, which must arrive within 5 seconds. Set `session_id` to resume an earlier session."
-            ),
-            **hello,
-        },
-        "heartbeat": _request("heartbeat"),
-        "resize": _request("resize", {"capacity": integer(0, limits.CAPACITY_MAX)}, {"reserve": reserve}),
-        "drain": _request("drain"),
-        "start": _request("start", {"items": held_items}),
-        "release": _request("release", {"items": _items(_attempt({}, {"unstarted": unstarted}))}),
-        "log": _request("log", {"items": _items(_attempt({"text": log_text}, {"dropped": dropped}))}),
-        "renew": _request("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
-        "step": _request("step", {"items": _items({"oneOf": _step_items()})}),
-        "finish": _request("finish", {"items": _items({"oneOf": _finish_items()})}),
-    }
 
 
 def _attempt(required: Schema | None = None, optional: Schema | None = None) -> Schema:
@@ -224,6 +232,7 @@ def _attempt(required: Schema | None = None, optional: Schema | None = None) -> 
 
 
 def _step_items() -> list[Schema]:
+    """The forms that an item of `step` can have, one for each event."""
     result = {**_any_json("The steps of a task can total at most 512 KiB."), "default": None}
     call = _any_json(f"Returned in the inquiry. At most {limits.RECONCILE_CALL_BYTES_MAX} bytes.")
     reconcile = exact_object({"after_ms": ref("waiting_time")}, {"call": call})
@@ -235,6 +244,7 @@ def _step_items() -> list[Schema]:
 
 
 def _finish_items() -> list[Schema]:
+    """The forms that an item of `finish` can have: one for each outcome, and a second WAITING for a snooze."""
     result = {**_any_json(f"At most {limits.RESULT_BYTES_MAX} bytes."), "default": None}
     error = {"error": ref("error_report")}
     retry = {"retryable": {"type": "boolean", "default": True}, "retry_after_ms": integer(0, limits.HORIZON_MS_MAX)}
@@ -266,6 +276,7 @@ def _finish_items() -> list[Schema]:
 
 
 def _server_messages() -> dict[str, Schema]:
+    """The schemas of the server's messages by name, apart from those about inquiries."""
     lease = {"lease_until": ref("instant")}
     task_end = {"state": _enum(TaskState), "revision": ref("decimal")}
     error_fields = {"code": STRING, "message": STRING}
@@ -279,41 +290,10 @@ def _server_messages() -> dict[str, Schema]:
     renewed["dependentRequired"] = {"code": ["message"], "message": ["code"]}
     examples = sorted({*ERROR_CODES.values(), *CLOSE_CODES, "UNAVAILABLE"})
     error_code = {"type": "string", "pattern": "^[A-Z][A-Z_]{0,62}$", "examples": examples}
-    held = _attempt({"task_id": ref("id"), "state": _enum(sorted(LEASED)), **lease})
     start_results = (_item("STARTED", lease, {"steps": steps}), _item("REFUSED", {"code": _enum(START_REFUSALS)}))
     next_member = {"next": {"description": "The result of starting the item's `next`.", "oneOf": list(start_results)}}
-    start_next = described(
-        BOOLEAN, "The node supports `next` in `finish`, `reserve` in `resize` and `unstarted` in `release`."
-    )
-    log_bytes_max = integer(1, description="Log bytes kept per attempt. Sent only if `hello` set `logs`.")
     return {
-        "welcome": exact_object(
-            {
-                "type": {"const": "welcome"},
-                "session_id": ref("id"),
-                "node_id": STRING,
-                "server_time": ref("instant"),
-                "scan_cycle_ms": integer(1),
-                "reservation_ms": integer(1),
-                "lease_ms": integer(1),
-                "max_message_bytes": integer(1),
-                "namespace_policy": _enum(Policy),
-                "resumed": BOOLEAN,
-                "held": {"type": "array", "items": held, "maxItems": limits.CAPACITY_MAX},
-            },
-            {
-                "log_bytes_max": log_bytes_max,
-                "start_next": start_next,
-                "inquiries": BOOLEAN,
-                "retry_requests": described(BOOLEAN, "The node supports `retry_requested` in `finish`."),
-                "wait_causes": described(BOOLEAN, "The node supports `error` and `postponed` with `WAITING`."),
-                "snoozes": described(BOOLEAN, "The node supports `snooze` in `finish`."),
-                "loss_reports": described(BOOLEAN, "The node supports the outcome `LOST` in `finish`."),
-                "api_refusal": described(
-                    {"type": "string"}, "Why the HTTP API would refuse requests with the headers of this handshake."
-                ),
-            },
-        ),
+        "welcome": _welcome(),
         "heartbeat_ack": _answer("heartbeat_ack", {"server_time": ref("instant")}),
         "logged": _answer("logged", {}),
         "resized": _answer("resized", {"capacity": integer(0, limits.CAPACITY_MAX)}),
@@ -354,7 +334,44 @@ def _server_messages() -> dict[str, Schema]:
     }
 
 
+def _welcome() -> Schema:
+    """The schema of `welcome`. Its member `held` lists the attempts that a resumed session still owns."""
+    held = _attempt({"task_id": ref("id"), "state": _enum(sorted(LEASED)), "lease_until": ref("instant")})
+    start_next = described(
+        BOOLEAN, "The node supports `next` in `finish`, `reserve` in `resize` and `unstarted` in `release`."
+    )
+    log_bytes_max = integer(1, description="Log bytes kept per attempt. Sent only if `hello` set `logs`.")
+    return exact_object(
+        {
+            "type": {"const": "welcome"},
+            "session_id": ref("id"),
+            "node_id": STRING,
+            "server_time": ref("instant"),
+            "scan_cycle_ms": integer(1),
+            "reservation_ms": integer(1),
+            "lease_ms": integer(1),
+            "max_message_bytes": integer(1),
+            "namespace_policy": _enum(Policy),
+            "resumed": BOOLEAN,
+            "held": {"type": "array", "items": held, "maxItems": limits.CAPACITY_MAX},
+        },
+        {
+            "log_bytes_max": log_bytes_max,
+            "start_next": start_next,
+            "inquiries": BOOLEAN,
+            "retry_requests": described(BOOLEAN, "The node supports `retry_requested` in `finish`."),
+            "wait_causes": described(BOOLEAN, "The node supports `error` and `postponed` with `WAITING`."),
+            "snoozes": described(BOOLEAN, "The node supports `snooze` in `finish`."),
+            "loss_reports": described(BOOLEAN, "The node supports the outcome `LOST` in `finish`."),
+            "api_refusal": described(
+                {"type": "string"}, "Why the HTTP API would refuse requests with the headers of this handshake."
+            ),
+        },
+    )
+
+
 def _inquiry_messages() -> dict[str, Schema]:
+    """The schemas of the messages about inquiries, in both directions."""
     inquiry = exact_object(
         {
             "inquiry_id": ref("id"),
@@ -384,6 +401,7 @@ def _inquiry_messages() -> dict[str, Schema]:
 
 
 def _task(attempt_description: str) -> Schema:
+    """The member `task` of an offer or an inquiry. The two differ only in the meaning of `attempt`."""
     priority = integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
     return exact_object(
         {
@@ -476,6 +494,7 @@ def _receive(name: str) -> Schema:
 
 
 def _message(name: str) -> Schema:
+    """The AsyncAPI message of this name. It says where the sequence number is in a request or its answer."""
     message: Schema = {"name": name, "payload": ref(name)}
     if name in ANSWERS and name != "hello":
         message["correlationId"] = {"$ref": "#/components/correlationIds/seq"}

@@ -128,7 +128,8 @@ def _task(
 ) -> str:
     """Returns the `task` member of an offer or an inquiry.
 
-    The parent is named only if its queue is in `queue_scope`, that of the worker's credential (None: all).
+    `queue_scope` has the queues that the worker's credential may use, or is None for all. The task's parent is named
+    only if it is in one of them.
     """
     task = claimed.task
     may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
@@ -212,6 +213,7 @@ def _item_with_steps(result: Result) -> str:
 
 
 def _item(result: Result) -> dict[str, Any]:
+    """Returns the members of one attempt's result, without its recorded steps."""
     if result.answer in START_REFUSALS:
         return {"attempt_id": result.attempt_id, "status": "REFUSED", "code": result.answer.value}
     members: dict[str, Any] = {"attempt_id": result.attempt_id, "status": result.answer.value}

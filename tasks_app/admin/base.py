@@ -1,11 +1,15 @@
 """The base class of Orbit's model admins. Its pages are read-only and never count the rows of a large table.
 
-Django's add, change and delete views are disabled. Every change is an `AdminAction`, which has its own
-page that checks the permission, shows the effect, and acts only on POST (see `forms/actions.py`).
+Django's add, change and delete views are disabled. Every change is an `AdminAction` (`forms/actions.py`) on one object,
+its *target*. An action takes these steps:
 
-An action's *target* is the object that it changes. Its form has two hidden fields that detect concurrent changes:
-`seen` identifies the target's state when the form was rendered, and `shown` has the values that the form showed then. A
-form is *stale* if the target has changed since. An `Operator` is the user with their rights and tenants.
+1. `change_view` shows the object, with a button for each action that the user may perform on it.
+2. `action_view` checks the permission. On GET it shows the action's effect and its form. The form's hidden field `seen`
+   records the target's state, and `shown` records the values in the form.
+3. On POST, `_act` compares `seen` with the target's present state. If they differ, the form is *stale*, and is shown
+   again with the user's edits. Otherwise the action runs, and `report` shows its outcome.
+
+An `Operator` is the user with their rights and tenants.
 """
 
 import base64
@@ -44,7 +48,8 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
-# The `select_related` path for each list column whose text includes the names of related objects.
+# The related rows that a list must load for each of these columns. For example, a queue is shown with the names of its
+# namespace and application.
 _RELATED: Final = {
     "application": "application",
     "namespace": "namespace__application",
@@ -59,6 +64,7 @@ Route = tuple[str, Callable[..., Any], str]  # path, view, URL name
 
 def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
     """Returns a credentials file as a data URL, so that saving it needs no second request for the secret."""
+    # `orbit.api_root` is the path of the HTTP API, with the prefix under which the site is served.
     url = request.build_absolute_uri(request.META["orbit.api_root"]).rstrip("/")
     text = json.dumps({"url": url, **document}, ensure_ascii=False, indent=2)
     return f"data:application/json;base64,{base64.b64encode(text.encode()).decode()}"
@@ -80,12 +86,12 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     actions: tuple[str, ...] | None = None
     keyset = "pk"  # the unique, time-ordered field that lists are sorted and paged by
     is_oldest_first = False
-    is_large = False  # the table grows with the number of tasks, and no index sorts one tenant's rows
+    is_large = False  # the table grows with the number of tasks, so `scanned` goes through all tenants' rows
     tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NO_TENANT if it has none
     hidden_fields: tuple[str, ...] = ()  # fields that are never shown, such as digests
     rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
     payload_fields: tuple[str, ...] = ()  # fields that require the read_payload permission
-    payload_members: Mapping[str, str] = {}  # JSON fields, each with one member that requires that permission
+    payload_members: Mapping[str, str] = {}  # JSON field -> its one member that requires the read_payload permission
     change_form_template = "orbit/object.html"
     change_form_outer_before_template = "orbit/panel.html"
 
@@ -131,6 +137,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         request.GET = query  # type: ignore[assignment]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[KeysetChangeList]:
+        """Returns the class that builds the list. Within `change_list`, it is the one that loads no page."""
         return UnpagedChangeList if _UNPAGED in vars(request) else KeysetChangeList
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
@@ -139,9 +146,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
+        """Allows sorting by no column, because lists are paged in the order of `keyset`."""
         return ()
 
     def get_list_select_related(self, request: HttpRequest) -> Any:
+        """Returns the related rows to load for a list: those that the subclass names, or else those of its columns."""
         return self.list_select_related or [_RELATED[name] for name in self.list_display if name in _RELATED]
 
     def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
@@ -152,21 +161,23 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return column not in self.hidden_fields and super().lookup_allowed(lookup, value, request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
-        """Returns what a page scans when no index answers its filters. `rows` are those that the user may see."""
+        """Returns the rows that a list goes through when no index answers its filters (see `lists/paging.py`).
+
+        `rows` are all those that the user may see.
+        """
         if not self.is_large:
             return Scanned(rows)
         # A scan stops after `SCANNED_ROWS_MAX` rows. If only the user's rows counted, a scan for a small tenant could
         # read the whole table, so every tenant's rows count.
         all_rows = self.model._default_manager.all()
-        # PRIMARY makes the scan follow the primary key.
-        return Scanned(all_rows, PRIMARY, has_other_tenants=application_ids(request) is not None)
+        return Scanned(all_rows, index=PRIMARY, has_other_tenants=application_ids(request) is not None)
 
     def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
-        """Chooses the columns that a page loads. Exports and bulk actions are not affected."""
+        """Lets a subclass choose the columns that a list's page loads. Exports and bulk actions do not call it."""
         return rows
 
     def complete(self, rows: list[Any]) -> None:
-        """Adds data from other tables to the rows of one page."""
+        """Lets a subclass add data from other tables to the rows of a list's page, after they are loaded."""
 
     def matching(self, request: HttpRequest, *columns: str, where: Q | None = None) -> Iterator[list[dict[str, Any]]]:
         """Yields `columns` of all rows that match the request's search and filters, oldest first, in batches."""
@@ -222,24 +233,31 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def change_view(
         self, request: HttpRequest, object_id: str, form_url: str = "", extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
+        """Shows an object's page. Despite Django's name for this view, it changes nothing."""
         target = self.get_object(request, unquote(object_id))
         if target is not None and self.has_view_permission(request, target):
             operator = operator_of_request(request)
-            buttons = []
-            for action in self.object_actions:
-                if action.is_allowed_for(operator) and action.applies_to(target):
-                    address = self.action_address(target, action)
-                    # A button without a confirmation page posts the action's form itself.
-                    form = self._fresh_form(request, action, target) if action.is_at_once else None
-                    buttons.append((action, address, form))
             extra_context = {
                 "target": target,
                 "is_live": True,  # a panel sets this to False if the object can no longer change
-                "action_buttons": buttons,
+                "action_buttons": self._object_action_buttons(request, operator, target),
                 "panel_template": self.panel_template,
                 **self.panel(target, operator),
             }
         return super().change_view(request, object_id, form_url, extra_context)
+
+    def _object_action_buttons(
+        self, request: HttpRequest, operator: Operator, target: Any
+    ) -> list[tuple[AdminAction, str, ActionForm | None]]:
+        """Returns the action, its URL and the form to post, if any, for each button on the target's page."""
+        buttons = []
+        for action in self.object_actions:
+            if action.is_allowed_for(operator) and action.applies_to(target):
+                address = self.action_address(target, action)
+                # A button without a confirmation page posts the action's form itself.
+                form = self._fresh_form(request, action, target) if action.is_at_once else None
+                buttons.append((action, address, form))
+        return buttons
 
     # -- Additional views
 
@@ -278,7 +296,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return TemplateResponse(request, f"orbit/{template}", {**site, "opts": self.opts, "title": title, **context})
 
     def action_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
-        """GET shows the confirmation form, and POST performs the action."""
+        """GET shows the confirmation form. POST performs the action, unless it only asks for a preview."""
         chosen = next((offered for offered in self.object_actions if offered.name == action), None)
         if chosen is None:
             raise Http404
@@ -350,6 +368,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return self._action_page(request, action, merged)
 
     def _action_page(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
+        """Renders an action's form, next to a summary of its target."""
         target = form.target
         context = {
             "target": target,

@@ -15,7 +15,8 @@ class ProjectUser:
 
     operator: Operator
 
-    is_active = is_staff = is_authenticated = is_project_user = True
+    is_project_user = True  # Templates and the menu test this to tell such a user from one with an account.
+    is_active = is_staff = is_authenticated = True
     is_superuser = is_anonymous = False
 
     def __str__(self) -> str:

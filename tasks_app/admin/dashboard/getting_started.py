@@ -1,4 +1,9 @@
-"""The steps on the dashboard that lead from an empty installation to its first task."""
+"""Builds the dashboard's checklist, which leads from an empty installation to its first task.
+
+The steps are to add an application, a namespace, a queue and a credential, to start a worker, and to submit a task. No
+progress is stored: whether a step is done follows from the objects that exist. The list disappears once a task has
+started or ended.
+"""
 
 import json
 from dataclasses import dataclass, replace
@@ -66,7 +71,8 @@ def steps(request: HttpRequest) -> list[Step]:
 
 
 def _steps_of(operator: Operator) -> list[Step]:
-    own = operator.application_ids  # None if the operator is not restricted to some applications
+    """Returns all steps, each with whether it is done and with a link to its form."""
+    is_restricted = operator.application_ids is not None  # to some applications
     application, namespace, queue = _being_set_up(operator)
     credentials = _worker_credentials(queue)
     has_credential = credentials.exists()
@@ -74,7 +80,7 @@ def _steps_of(operator: Operator) -> list[Step]:
     def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
         """Returns the URL of a prefilled form that creates an object, or None if the operator may not use it."""
         # An operator who is restricted to some applications gets no link to add an application or a namespace.
-        if not operator.may(right) or (right is Right.CREATE_TENANTS and own is not None):
+        if not operator.may(right) or (right is Right.CREATE_TENANTS and is_restricted):
             return None
         values = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
         return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(values)}"
@@ -148,9 +154,10 @@ def _belongs_to_project(namespace: Namespace) -> bool:
 
 
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
-    """Returns the objects that the steps refer to.
+    """Returns the application, namespace and queue that the steps refer to. Those that are still missing are None.
 
-    They are a queue with unfinished tasks, or else the newest application, namespace or queue, each with its owners.
+    If a queue has unfinished tasks, the steps are about that queue. Otherwise they continue from the object that was
+    added last. For example, if that is a namespace, the result is its application, the namespace, and no queue.
     """
     own = operator.application_ids
     application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", own).first()
@@ -176,7 +183,7 @@ def is_new(operator: Operator) -> bool:
     found = _queues_of(operator).values_list("queue_id", "namespace_id", "unfinished")[: NEW_INSTALLATION_MAX + 1]
     unfinished = {queue_id: count for queue_id, _namespace_id, count in found}
     total = sum(unfinished.values())
-    if max(len(unfinished), total) > NEW_INSTALLATION_MAX:
+    if max(len(unfinished), total) > NEW_INSTALLATION_MAX:  # It is in use, so its tasks need not be searched.
         return False
     tasks = Task.objects.filter(queue_id__in=list(unfinished))
     if tasks.filter(state__in=_PAST_WAITING).exists():
@@ -184,7 +191,8 @@ def is_new(operator: Operator) -> bool:
     # A scheduled task with an attempt has started before, and now waits to run again.
     if total and tasks.filter(state=TaskState.SCHEDULED, attempts__gt=0).exists():
         return False
-    # Without any task, retention may have deleted them all. The event feed's position shows whether there were any.
+    # If there is no task at all, retention may have deleted earlier ones. An event feed with a position above 0 shows
+    # that its namespace has had tasks.
     namespace_ids = {namespace_id for _queue_id, namespace_id, _count in found}
     return total > 0 or not EventHead.objects.filter(namespace_id__in=namespace_ids, position__gt=0).exists()
 

@@ -1,7 +1,11 @@
-"""The dashboard. Its "Needs attention" list consists of tiles, and other apps can add their own.
+"""Builds the dashboard, and the checks in its "Needs attention" list.
 
-A *tile* is one check, such as "Dead letters". Its result is an `AttentionSummary`, which the templates call a *need*.
-`Tenants` are the IDs of the applications that a user may see, or None for all.
+Each check, such as "Dead letters", is a *tile*. `add_tile` registers one, and other apps add their own. `dashboard`
+runs the tiles that the user may see, and lists each as a problem or as passed. The badges in the menu show some of the
+same counts on every page, so the results are cached for a moment.
+
+A tile's `find` takes `Tenants`: the IDs of the applications that the user may see, or None for all. It returns an
+`AttentionSummary`, which the templates call a *need*.
 """
 
 import time
@@ -93,6 +97,7 @@ add_tile("cleanup", _("Overdue cleanup"), space.overdue_cleanup, "tasks_app.appl
 _TASK_ERRORS: Final = ("unknown", "halted", "dead")  # these tiles are shown as errors, and the others as warnings
 # These tiles are never listed as passed checks, because they are not checked on every engine, or for every user.
 _NEVER_PASSED: Final = ("snapshots", "cleanup")
+# The explanations of the tiles above. Other apps pass theirs to `add_tile`.
 _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
     "halted": _("The first task of each of these sequences failed, so the later ones cannot start."),
@@ -138,6 +143,8 @@ def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
     def age(at_us: int | None) -> str:
         return "" if at_us is None else relative_time(to_datetime(at_us), now_us)
 
+    # `latest` has the times of the most recent items. A single item is shown only as the oldest.
+    newest_at = need.latest[-1] if need.latest and need.count > 1 else None
     return {
         "name": tile.name,
         "title": tile.title,
@@ -148,7 +155,7 @@ def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
         "waiting": "" if need.waiting is None else AttentionSummary(need.waiting, oldest_at=None).count_text,
         "is_clear": need.count == 0,
         "oldest": age(need.oldest_at),
-        "newest": age(need.latest[-1] if need.latest and need.count > 1 else None),
+        "newest": age(newest_at),
         "until": "" if need.ends_at is None else exact_time(to_datetime(need.ends_at)),
         "names": need.names[:NAMES_SHOWN],
         "more_names": max(0, len(need.names) - NAMES_SHOWN),
@@ -169,6 +176,7 @@ def badge_of(name: str, find: Callable[[Tenants], AttentionSummary] | None = Non
     return count
 
 
+# The menu in `orbit_project/operators_site/layout.py` names these two callbacks.
 unknown_badge = badge_of("unknown", partial(attention.count_needing_attention, "UNKNOWN"))
 dead_badge = badge_of("dead", partial(attention.count_needing_attention, "DEAD"))
 

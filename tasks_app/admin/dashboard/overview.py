@@ -46,6 +46,7 @@ class Selection:
         return self.scope.pk if isinstance(self.scope, Queue) else None
 
     def address(self, **changes: str | int | None) -> str:
+        """Returns the query string of this selection, with some parameters changed. None removes a parameter."""
         scope = {"application": self.application_id, "queue": self.queue_id}
         query = {"period": self.period.name, "by": self.by, **scope, **changes}
         return "?" + urlencode({name: value for name, value in query.items() if value is not None})

@@ -34,7 +34,7 @@ class Report:
     def is_maintained(self) -> bool:
         """Returns whether a server has run maintenance recently.
 
-        This is not cached, so that the advice to start a server ends when one has started.
+        If none has, `orbit/space.html` advises starting one. This is not cached, so that the advice then ends at once.
         """
         observed = observation.latest()
         return observed is not None and observed.taken_at > seconds_ago(UNMAINTAINED_SECONDS)

@@ -73,7 +73,7 @@ def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> t
     errors = now.count_of(EventType.FAILED) + unknown_now.value
     errors_before = before.count_of(EventType.FAILED) + unknown_before.value
     # The difference of two random counts has a variance of about their sum. A change of less than one standard
-    # deviation is noise: 1 after 0 counts, but 13 after 10 does not.
+    # deviation is noise. So a rise from 0 to 1 is a change, but a rise from 10 to 13 is not.
     errors_changed = errors != errors_before and (errors - errors_before) ** 2 >= errors + errors_before
     waited, waited_before = now.waited_ms(95), before.waited_ms(95) or 0
     is_stalled = now.count_of(EventType.ACCEPTED) > 0 and now.count_of(EventType.STARTED) == 0

@@ -33,12 +33,16 @@ _REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)  # 'name': value
 # Matches the idempotency keys that Orbit derives for children, for the calls of `on_settled` and `on_failure`, and for
 # sensitive tasks. The group `chosen` is the part that the caller wrote, if the key has one.
 _DERIVED_KEY: Final = re.compile(r"(?:child|settled|failed|key):[0-9a-f]{32}(?::=(?P<chosen>.+)|:.+)?")
-_SPACED: Final = {",": ", ", ":": ": "}
-_CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}
+_SPACED: Final = {",": ", ", ":": ": "}  # how these tokens are shown
+_CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}  # the members of a call, and how their values begin
 
 
 def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expression:
-    """Selects the start of a payload. It is empty if it must stay hidden, or if the task's ID is not `among` these."""
+    """Returns the SQL expression for the start of a task's payload.
+
+    Its value is empty if the user may not read payloads, or if the task is sensitive. If `among` is given, the value is
+    also empty for the tasks whose IDs are not in it.
+    """
     if not may_read:
         return Value("")
     # `is_sensitive` is true or NULL.
@@ -83,7 +87,10 @@ def arguments_text(start: str) -> str:
     """Returns the arguments of a call as plain text, with an ellipsis wherever something is left out."""
     celery = celery_call(start)  # None unless this is a whole Celery message
     if celery is not None and (celery.is_hidden or not celery.has_json):
-        described = [*_described(celery.argsrepr, ("()", "[]")), *_described(celery.kwargsrepr, ("{}",))]
+        described = [
+            *_described(celery.argsrepr, brackets=("()", "[]")),
+            *_described(celery.kwargsrepr, brackets=("{}",)),
+        ]
         return shortened(", ".join(described), SHOWN_CHARACTERS_MAX)
     start = start[: READ_CHARACTERS_MAX + 1]
     is_cut = len(start) > READ_CHARACTERS_MAX
@@ -109,7 +116,8 @@ def chosen_key(key: str | None) -> str | None:
 def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:
     """Returns the ID that Celery gave a task, or None if it is not a Celery task.
 
-    It reads the payload, or else the idempotency key, because a replay has no key and an erased task no payload.
+    The ID is both in the payload and in the idempotency key, and either may be missing. A replay has no key, and a task
+    whose payload was erased has only the key.
     """
     if handler.handler_version != VERSION:
         return None
@@ -119,9 +127,10 @@ def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:
 
 
 def _described(text: str, brackets: tuple[str, ...]) -> Iterator[str]:
-    """Splits Celery's `argsrepr` or `kwargsrepr` into arguments. A caller can set them to any text.
+    """Splits Celery's `argsrepr` or `kwargsrepr` into arguments, so that `{'to': 'ann'}` gives `to='ann'`.
 
-    The text is split only if its first and last character are one of the pairs in `brackets`.
+    A caller can set these headers to any text. The text is therefore split only if its first and last character are one
+    of the pairs in `brackets`. Other text is shown as one piece.
     """
     is_split = text[:1] + text[-1:] in brackets
     items = _items(_REPR_TOKEN.findall(text[:READ_CHARACTERS_MAX])) if is_split else [[text]]
@@ -135,16 +144,17 @@ def _described(text: str, brackets: tuple[str, ...]) -> Iterator[str]:
 
 
 def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str], bool]:
-    """Returns the arguments, and whether there may be more.
+    """Returns the text of each argument, and whether the cut may have removed further arguments.
 
-    If the payload is not a call, with `args` and `kwargs`, its own members are shown as keyword arguments.
+    A payload is a call if it has the array `args` and the object `kwargs`. If it was cut, one of them is enough,
+    because the other may come after the cut. The members of any other payload are shown as keyword arguments.
     """
-    found = [name for name, bracket in _CALL_BRACKETS.items() if members.get(name, [])[:1] == [bracket]]
-    has_both = len(found) == len(_CALL_BRACKETS)
+    call_members = [name for name, bracket in _CALL_BRACKETS.items() if members.get(name, [])[:1] == [bracket]]
+    has_both = len(call_members) == len(_CALL_BRACKETS)
     positional: list[str] = []
-    if has_both or (found and is_cut):
+    if has_both or (call_members and is_cut):
         # The cut is in the last member. If `args` and `kwargs` both come before that member, no argument is missing.
-        is_cut = is_cut and (not has_both or list(members)[-1] in found)
+        is_cut = is_cut and (not has_both or list(members)[-1] in call_members)
         positional = [_value(item) for item in _items(members.get("args", []))]
         members = _members(members.get("kwargs", []))
     return [*positional, *(f"{name}={_value(value)}" for name, value in members.items())], is_cut
@@ -174,6 +184,7 @@ def _items(tokens: list[str]) -> Iterator[list[str]]:
 
 
 def _value(tokens: list[str]) -> str:
+    """Returns the tokens of one JSON value as short, readable text."""
     return shortened(_readable("".join(_SPACED.get(piece, piece) for piece in tokens)), VALUE_CHARACTERS_MAX)
 
 

@@ -92,10 +92,11 @@ def explain(error: OrbitError) -> str:
     """Returns the message to show to an operator whose action was rejected."""
     sentence = translate(error.message)
     summary = gettext(error.default_message)
-    # A translated message needs no summary. An untranslated summary, as on an English page, would add nothing.
-    if sentence != error.message or summary == error.default_message:
-        return sentence
-    return f"{summary} ({error.message})"
+    is_message_translated = sentence != error.message
+    is_summary_translated = summary != error.default_message  # On an English page, neither is.
+    if is_summary_translated and not is_message_translated:
+        return f"{summary} ({error.message})"
+    return sentence
 
 
 def translate(message: str) -> str:

@@ -27,6 +27,7 @@ def unmarked(tokens: list[str]) -> list[str]:
             starts.append(len(shown))
         if piece == "}" and starts:
             start = starts.pop()
+            # A mark is replaced by its value. Any other object stays, and gets its closing brace.
             shown[start:] = _value_in(shown[start:]) or [*shown[start:], piece]
         else:
             decimal = _MARKED_DECIMAL.fullmatch(piece)

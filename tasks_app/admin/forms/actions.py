@@ -50,7 +50,8 @@ class ActionForm(forms.Form):
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
     domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
     side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()  # groups of fields that share a row
-    edited_together: ClassVar[tuple[tuple[str, ...], ...]] = ()  # other groups of fields that describe one setting
+    # Other groups of fields that describe one setting. `stale_forms.py` merges concurrent edits by group, not by field.
+    edited_together: ClassVar[tuple[tuple[str, ...], ...]] = ()
     advanced: ClassVar[tuple[str, ...]] = ()  # fields in a collapsed section at the end
     submit_label: ClassVar[StrOrPromise | None] = None  # the text of the button; by default, the action's title
 
@@ -67,9 +68,10 @@ class ActionForm(forms.Form):
         self.prepare()
 
     def prepare(self) -> None:
-        """Adapts fields and initial values to `self.target`."""
+        """Lets a subclass adapt fields and initial values to `self.target`. The constructor calls it last."""
 
     def rows(self) -> list[list[forms.BoundField]]:
+        """Returns the fields for `orbit/action.html` in rows, without those of the collapsed section."""
         return self._in_rows([bound for bound in self.visible_fields() if bound.name not in self.advanced])
 
     def advanced_rows(self) -> list[list[forms.BoundField]]:
@@ -134,7 +136,7 @@ class AdminAction:
     form: type[ActionForm] = ReasonForm
     applies_to: Callable[[Any], bool] = field(default=lambda target: True)
     seen: Callable[[Any], str] = field(default=lambda target: "")
-    is_seen_readable: bool = False  # `seen` means something to an operator, unlike a revision number
+    is_seen_readable: bool = False  # `stale_message` may quote `seen`, because it is more than a revision number
     is_dangerous: bool = False
     is_at_once: bool = False  # a button without a confirmation page, for an action that can be undone
     is_global: bool = False  # refused to operators who are restricted to specific applications

@@ -50,7 +50,7 @@ class FairnessKey(Name):
 class UniqueKey(Name):
     """A task's optional unique key. The cleaned value of an empty field is None."""
 
-    removal_notice = _("Changing the payload removes the unique key.")
+    removal_notice = _("Changing the payload removes the unique key.")  # shown by the pages of replays and plans
 
     def __init__(self) -> None:
         help_text = _("No task is created while one with the same queue, handler and key is unfinished.")

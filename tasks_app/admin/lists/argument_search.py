@@ -33,7 +33,16 @@ _TYPE_MARK: Final = r'\{\s*(?:"\$orbit\.typed"|"__type__"\s*:\s*"[^"]*"\s*,\s*"_
 
 
 def has_argument(term: str) -> Q:
-    """Matches the tasks with this argument. The members of a payload that is not a call count as keyword arguments."""
+    """Matches the tasks with this argument.
+
+    A *call* is a payload with `args` and `kwargs`. In any other payload, the members count as keyword arguments:
+
+        term          matches a call with                  matches another payload
+        order_id=22   "kwargs": {…, "order_id": 22}        {…, "order_id": 22}
+        22            any keyword, or "args": […, 22]      any member, or the whole payload 22
+
+    The patterns skip only whole values, so a 22 that is nested inside another argument does not match.
+    """
     named = _NAMED.fullmatch(term)
     literals = _literals(named[2] if named else term)
     value = _value_pattern(literals)
@@ -41,7 +50,6 @@ def has_argument(term: str) -> Q:
     name = _any_of(_strings(named[1])) if named else _STRING
     # An object, from its opening brace to the end of the member that matches.
     member = rf"\{{{others}{name}\s*:\s*{value}[,\}}]"
-    # A *call* is a payload with `args` and `kwargs`. `in_call` is the pattern for calls, and `in_other` for the rest.
     in_call = rf'"kwargs"\s*:\s*{member}'
     in_other = member
     if not named:
@@ -51,12 +59,15 @@ def has_argument(term: str) -> Q:
     is_call = Q(payload__contains='"args"') & Q(payload__contains='"kwargs"')
     # This cheaper condition spares most payloads the patterns.
     has_text = Q(*(("payload__contains", literal) for literal in literals), _connector=Q.OR)
-    matches = _starts_with(rf"\{{{_balanced(_DEPTH_MAX + 1)}(?:{in_call})") | (~is_call & _starts_with(in_other))
+    earlier_members = _balanced(_DEPTH_MAX + 1)  # skips the members of the payload before `args` or `kwargs`
+    matches_call = _starts_with(rf"\{{{earlier_members}(?:{in_call})")
+    matches_other = ~is_call & _starts_with(in_other)
     # HAS_SHOWN_PAYLOAD excludes sensitive and hidden payloads, which a search would reveal piece by piece.
-    return has_text & HAS_SHOWN_PAYLOAD & matches
+    return has_text & HAS_SHOWN_PAYLOAD & (matches_call | matches_other)
 
 
 def looks_like_argument(term: str) -> bool:
+    """Whether a search term is a number or has the form `name=value`."""
     return bool(_NUMBER.fullmatch(term) or _NAMED.fullmatch(term))
 
 
@@ -83,7 +94,8 @@ def _literals(typed: str) -> list[str]:
 def _value_pattern(literals: list[str]) -> str:
     """Returns a pattern for any of the literals, with or without the marks of a value that JSON lacks.
 
-    Those are `_TYPE_MARK` before the value, Celery's object `{"hex": …}` around a UUID, and `E-0` after a decimal.
+    A sender may have marked the value in three ways: with `_TYPE_MARK` before it, with Celery's object `{"hex": …}`
+    around a UUID, or with `E-0` after a decimal.
     """
     return rf'(?:{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?)?{_any_of(literals)}(?:E-0)?\s*'
 

@@ -50,13 +50,15 @@ def _cell(value: Any) -> Any:
     if not isinstance(value, str):
         return value
     if isinstance(value, RawJson) and any(map(_is_formula, _SEPARATOR.split(value)[1:])):
-        # An apostrophe would change the document, so the separators are removed instead. In JSON, a semicolon occurs
-        # only inside a string, where it can be escaped. Tabs and line breaks occur only between tokens.
+        # A formula follows a separator inside the document, as in {"a": "x;=1"}. An apostrophe there would change the
+        # document, so the separators are replaced instead. In JSON, a semicolon occurs only inside a string, where it
+        # can be escaped. Tabs and line breaks occur only between tokens, where a space will do.
         value = _SEPARATOR.sub(" ", value.replace(";", r"\u003b"))
     # Each part after a separator may become a cell of its own, so it is guarded like the start of the text.
     first, *others = _SEPARATOR.split(value)
     text = first + "".join(f"'{part}" if _is_formula(part) else part for part in others)
-    return f"'{text}" if text.startswith(("\t", "\r")) or text.lstrip().startswith(_FORMULA_SIGNS) else text
+    may_run_as_formula = text.startswith(("\t", "\r")) or text.lstrip().startswith(_FORMULA_SIGNS)
+    return f"'{text}" if may_run_as_formula else text
 
 
 def _is_formula(text: str) -> bool:

@@ -2,9 +2,9 @@
 
 Every filter is a URL parameter, so a filtered list can be shared.
 
-A filter can also tell the list how to find its rows, through the request's `Scan` (see `paging.py`).
-
-Without such hints, a page reads a limited number of rows in the order of their primary keys, and filters those.
+By default, a page reads a limited number of rows in the order of their primary keys, and filters those. A filter that
+knows a better way records it in the request's `Scan` (see `paging.py`). For example, `within_keys` says which range of
+keys can match, and `mark_indexed` that an index finds the matches.
 """
 
 from abc import abstractmethod
@@ -63,6 +63,7 @@ def within_keys(request: HttpRequest, key_range: Q) -> Q:
 class ConditionFilter(PlainLabel, DropdownFilter):
     """A drop-down list in which each value has a label and a condition. Repeated in a URL, it matches any value."""
 
+    # value -> (label, condition). A condition can be a function, if it depends on the request or records hints.
     options: dict[str, tuple[Any, Q | Callable[[HttpRequest], Q]]]
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
@@ -76,9 +77,9 @@ class ConditionFilter(PlainLabel, DropdownFilter):
             message = gettext("%(filter)s: choose one of the values under Filters.")
             return queryset.filter(reject(request, message % {"filter": capfirst(self.title)}))
         if len(values) > 1:
-            # The scan hints that one value's condition sets, such as its key range, do not apply to the others.
-            # So the conditions get a copy of the request without its `Scan`, and their hints are discarded with that
-            # copy.
+            # A condition may record hints that hold only for its own rows. With "last hour" or "last day", the hour's
+            # range of keys would hide the rest of the day. So the conditions get a copy of the request without its
+            # `Scan`, and their hints are discarded with the copy.
             request = copy(request)
             vars(request).pop("orbit_scan", None)
         options = [self.options[value] for value in sorted(values)]

@@ -1,7 +1,10 @@
 """Finds text in stored JSON, which has the escapes and the whitespace that its sender chose.
 
-A Celery caller can hide a task's arguments. The payload of every Celery task contains the text MESSAGE_MARK, and it
-also contains SHOWN_MARK if nothing is hidden. `is_sensitive` is true or NULL.
+A user types `"city": "Köln"`, but the database may have `"city":"K\\u00f6ln"`. So a search tries each spelling of the
+text (`spellings_of`), and also compares both sides without their whitespace (`json_contains`).
+
+A search must not match a payload that pages hide, because repeated searches would reveal it piece by piece. A payload
+is hidden if its task is sensitive, or if it is a Celery message whose caller has hidden the arguments.
 """
 
 import json
@@ -17,7 +20,8 @@ from tasks_app.shared.celery_calls import MESSAGE_MARK, SHOWN_MARK
 _PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]")
 _PHRASES_MAX: Final = 50  # SQLite limits the size of a condition.
-# Matches the tasks whose payload pages may show. A search in any other payload would reveal it piece by piece.
+# Matches the tasks whose payload is not hidden. `is_sensitive` is true or NULL. Every Celery message contains the text
+# MESSAGE_MARK, and it also contains SHOWN_MARK if its caller has hidden nothing.
 HAS_SHOWN_PAYLOAD: Final = Q(is_sensitive=None) & (~Q(payload__contains=MESSAGE_MARK) | Q(payload__contains=SHOWN_MARK))
 
 
@@ -40,13 +44,18 @@ class _Unspaced(Transform):
     template = "REPLACE(REPLACE(REPLACE(REPLACE(%(expressions)s, ' ', ''), '\t', ''), '\r', ''), '\n', '')"
 
 
+# These allow lookups such as `payload__celery_headers__contains`, `payload__lower__…` and `payload__unspaced__…`.
 LongTextField.register_lookup(_CeleryHeaders)
 LongTextField.register_lookup(Lower)
 LongTextField.register_lookup(_Unspaced)
 
 
 def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
-    """Matches JSON that contains `text`, with any whitespace around JSON's punctuation."""
+    """Matches JSON that contains `text`, with any whitespace around JSON's punctuation.
+
+    For example, `"to": "Ann Lee"` matches a document that contains `"to":"AnnLee"` once its whitespace is removed, and
+    that also contains the phrase `"Ann Lee"` as it was typed.
+    """
     # `pieces` are the texts between punctuation marks, and `phrases` are those pieces that have several words.
     pieces = _PUNCTUATION.split(text)
     phrases = sorted({piece.strip() for piece in pieces if _WHITESPACE.search(piece.strip())})
@@ -61,7 +70,8 @@ def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
 def payload_contains(text: str) -> Q:
     """Matches the tasks whose payload contains `text`.
 
-    If a Celery message may hide arguments, only its headers count.
+    If a Celery message may hide arguments, only its headers are searched. They have the caller's own description of the
+    arguments, which pages show instead.
     """
     # `chord_unlock` is excluded, because in release 1.6.0 its headers quote the arguments of the chord's body, which
     # may be hidden.
@@ -87,7 +97,10 @@ def _in_any_spelling(lookup: str, text: str) -> Q:
 
 
 def spellings_of(text: str) -> list[str]:
-    """Returns the forms of `text` as a part of a document, or of a string in it, where its quotes are escaped."""
+    """Returns the ways in which `text` can be written in a JSON document.
+
+    It may be a piece of the document itself, or be inside one of its strings, where quotes are escaped.
+    """
     spellings: set[str] = set()
     for plain in (text, json.dumps(text, ensure_ascii=False)[1:-1]):
         escaped = re.sub(r"[^\x00-\x7e]+", lambda letters: json.dumps(letters[0])[1:-1], plain)

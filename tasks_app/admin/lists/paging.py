@@ -3,10 +3,15 @@
 Primary keys are time-ordered, so a page is a range of them: its URL can be shared, and new rows do not shift it. If no
 index answers a filter, a page scans the next `SCANNED_ROWS_MAX` rows, says so, and links to the rest.
 
-`KeysetChangeList` replaces Django's change list in every `OrbitModelAdmin`. While it builds its queryset, the filters
-and the search record in the request's `Scan` how their rows are best found. It then reads one *window* of rows, which
-lies between two keys: the *cursor*, where the previous page ended, and the *boundary*, where the limit of the scan is
-reached.
+`KeysetChangeList` replaces Django's change list in every `OrbitModelAdmin`. Django calls two of its methods:
+
+1. `get_queryset` applies the filters and the search. They record in the request's `Scan` how their rows are best found.
+2. `get_results` reads one *window* of rows, and builds the links to the neighbouring pages. The window begins after the
+   *cursor*, which is the key where the previous page ended. It ends at the *boundary*, which is the last key that this
+   page may examine. If an index finds the matches, the window usually needs no boundary.
+
+For example, a search for a rare word examines the newest 20,000 rows and finds three. The page shows those, and its
+link to the next page has the boundary as the cursor. Exports and bulk actions use `batches`, which reads every window.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -68,9 +73,11 @@ class Scanned:
     """The rows that a list reads, `SCANNED_ROWS_MAX` at a time, to find those that match its filters."""
 
     rows: QuerySet[Any]
-    index: str | None = None  # forced, because the optimizer may read past the range or sort all matches
+    index: str | None = None  # the index to force; the optimizer's choice may read past the range or sort all matches
     scope: Q = field(default_factory=Q)  # the condition on the index's first column
-    parts: Sequence[Q] = ()  # conditions that divide `rows`, if the index sorts each part separately
+    # If `scope` covers several values of that column, such as namespaces, the index sorts the rows of each value
+    # separately. `parts` then has a condition for each value.
+    parts: Sequence[Q] = ()
     has_other_tenants: bool = False  # `rows` include some that the user may not see, so links must hide their IDs
 
 
@@ -87,10 +94,21 @@ class Scan:
     candidates: Candidates | None = None  # replaces the scan
     search_mode: str | None = None  # the name of the way in which the search term was interpreted
     search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
-    unsearched: QuerySet[Any] | None = None  # the filtered rows before the search is applied
-    search_in_range: RangeCondition | None = None  # a cheaper form of the search, for one window of `unsearched`
+    # Some searches are cheaper if their condition knows the window's range of keys. Such a search sets
+    # `search_in_range`. Each window applies it to `unsearched`, which are the filtered rows without the search.
+    unsearched: QuerySet[Any] | None = None
+    search_in_range: RangeCondition | None = None
     notes: list[str] = field(default_factory=list)  # limits that the page must state
     errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
+
+
+@dataclass(frozen=True, slots=True)
+class _Page:
+    """The rows of one page, in the order in which they were read."""
+
+    rows: list[Any]
+    resume_at: Any  # the cursor for reading on in the same direction; None at the end of the list
+    scanned_rows: int | None = None  # how many rows were examined, if that limit ended the page before it was full
 
 
 def scan_of(request: HttpRequest) -> Scan:
@@ -111,8 +129,11 @@ class KeysetPaginator(InfinitePaginator):
 class KeysetChangeList(ChangeList):
     """A change list that pages by key.
 
-    Each `…_address` is the query string of a link, or None if the page has no such link. A page is *incomplete* if its
-    scan reached the limit before the page was full. Only then is `scanned_rows` set.
+    Templates such as `orbit/paging.html` and `orbit/list_notes.html` read its attributes and properties. Each
+    `…_address` is the query string of a link, or None if the page has no such link. A page is *incomplete* if its scan
+    reached the limit before the page was full. Only then is `scanned_rows` set.
+
+    The model admin's `keyset` names the unique, time-ordered field that is the key. It is usually "pk".
     """
 
     first_address: str | None = None
@@ -123,7 +144,7 @@ class KeysetChangeList(ChangeList):
     empty_search_notes: Sequence[str] = ()  # set by the task list: what a search without results has covered
 
     def get_filters_params(self, params: Any = None) -> Any:
-        """Returns the query parameters that are filters, which those of paging and the search mode are not."""
+        """Returns the query parameters that are filters. It leaves out those for paging and for the search mode."""
         found = super().get_filters_params(params)
         for name in (AFTER, BEFORE, OLDEST, SEARCH_MODE):
             found.pop(name, None)
@@ -139,6 +160,7 @@ class KeysetChangeList(ChangeList):
         return filters
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
+        """Applies the filters and the search, and collects their hints in `self.scan`."""
         # Filter and search links start at the first page again.
         for name in (AFTER, BEFORE):
             self.params.pop(name, None)
@@ -159,7 +181,8 @@ class KeysetChangeList(ChangeList):
 
     @property
     def is_oldest_first(self) -> bool:
-        return bool(self.params.get(OLDEST, "1" if self.model_admin.is_oldest_first else "0") == "1")
+        default = "1" if self.model_admin.is_oldest_first else "0"
+        return bool(self.params.get(OLDEST, default) == "1")
 
     @property
     def other_order_address(self) -> str:
@@ -184,7 +207,7 @@ class KeysetChangeList(ChangeList):
         specs = {name: spec for spec in self.filter_specs for name in spec.expected_parameters()}
         active = []
         for name, values in self.get_filters_params().items():
-            spec = specs.get(name)
+            spec = specs.get(name)  # None for a field lookup that only the URL has, and no filter offers
             if spec is None or any(value.strip() for value in values):
                 title = spec.title if spec else _lookup_title(self.model, name)
                 labels = _choice_labels(spec)
@@ -194,6 +217,7 @@ class KeysetChangeList(ChangeList):
 
     @cached_property
     def empty_explanation(self) -> str:
+        """The text that says what belongs in this list, if it is empty. There is none after a search."""
         filters = [f"{name}={value}" for name, values in self.get_filters_params().items() for value in values if value]
         return "" if self.query else empty_lists.explanation(self.model, filters)
 
@@ -206,45 +230,20 @@ class KeysetChangeList(ChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         """Loads the rows of the requested page, and sets the attributes that Django's and Orbit's templates read."""
-        # `keyset` names the unique, time-ordered field that the list is paged by. It is usually "pk".
-        size, key = self.list_per_page, self.model_admin.keyset
         before, after = self._cursor(request, BEFORE), self._cursor(request, AFTER)
         self.had_invalid_filter = ERROR_FLAG in request.GET  # Django has redirected to the unfiltered list.
         _remove_parameters(request, AFTER, BEFORE, ERROR_FLAG)
         backwards = before is not None
         cursor = before if backwards else after
         ascending = self.is_oldest_first != backwards  # A previous page is read in reverse, starting at its cursor.
-        # Usually all candidates match, so the first try takes only one more than a page.
-        # A list without candidates needs one try, and `_window` ignores its count of 0.
-        candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
-        for candidates in candidate_counts:
-            found, boundary = self._window(request, cursor, candidates, ascending=ascending)
-            # `page_rows` chooses the columns to load. The extra row reveals whether another page follows.
-            rows = list(self.model_admin.page_rows(request, found)[: size + 1])
-            has_more_rows = len(rows) > size
-            if boundary is None or has_more_rows:
-                break
-        is_incomplete = boundary is not None and not has_more_rows
-        # where reading continues in the same direction
-        resume_at = getattr(rows[size - 1], key) if has_more_rows else boundary
-        rows = rows[:size]
-
-        # `following` and `preceding` are the cursors of the next and the previous page.
-        if backwards:
-            rows.reverse()
-            following = getattr(rows[-1], key) if rows else None
-            preceding = resume_at
-        else:
-            following = resume_at
-            preceding = getattr(rows[0], key) if rows and cursor is not None else None
-        self.scanned_rows = (candidates or SCANNED_ROWS_MAX) if is_incomplete else None
-        self.next_address = None if following is None else self.get_query_string({AFTER: following})
-        self.previous_address = None if preceding is None else self.get_query_string({BEFORE: preceding})
-        self.first_address = self.get_query_string() if cursor is not None else None
-        self.continue_address = self.previous_address if backwards else self.next_address
+        page = self._read_page(request, cursor, ascending=ascending)
+        rows = page.rows[::-1] if backwards else page.rows
+        self.scanned_rows = page.scanned_rows
+        self._set_page_links(rows, cursor, page.resume_at, backwards=backwards)
 
         now_us = database_now_us()
-        self.searched_until = _creation_time(boundary, now_us) if is_incomplete else None
+        is_incomplete = page.scanned_rows is not None
+        self.searched_until = _creation_time(page.resume_at, now_us) if is_incomplete else None
         for row in rows:
             keep_last_day_in_utc(row)  # Converting a time in the year 9999 to local time could overflow.
             row.shows_namespace = not has_one_namespace(request)
@@ -256,7 +255,37 @@ class KeysetChangeList(ChangeList):
         # Django's templates expect numbered pages. They get a single one, and the paginator's template has the links.
         self.multi_page = True
         self.page_num = 1
-        self.paginator = self.model_admin.get_paginator(request, rows, size)
+        self.paginator = self.model_admin.get_paginator(request, rows, self.list_per_page)
+
+    def _read_page(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> _Page:
+        """Reads the matches after the cursor, until the page is full or the window ends."""
+        size, key = self.list_per_page, self.model_admin.keyset
+        # Usually all candidates match, so the first try takes only one more than a page.
+        # A list without candidates needs one try, and `_window` ignores its count of 0.
+        candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
+        for candidate_count in candidate_counts:
+            found, boundary = self._window(request, cursor, candidate_count, ascending=ascending)
+            # `page_rows` chooses the columns to load. The extra row reveals whether another page follows.
+            rows = list(self.model_admin.page_rows(request, found)[: size + 1])
+            if len(rows) > size:
+                return _Page(rows[:size], resume_at=getattr(rows[size - 1], key))
+            if boundary is None:
+                return _Page(rows, resume_at=None)
+        return _Page(rows, resume_at=boundary, scanned_rows=candidate_count or SCANNED_ROWS_MAX)
+
+    def _set_page_links(self, rows: list[Any], cursor: Any, resume_at: Any, *, backwards: bool) -> None:
+        """Sets the links to other pages. `rows` are in the order in which they are shown."""
+        key = self.model_admin.keyset
+        if backwards:
+            next_cursor = getattr(rows[-1], key) if rows else None
+            previous_cursor = resume_at
+        else:
+            next_cursor = resume_at
+            previous_cursor = getattr(rows[0], key) if rows and cursor is not None else None
+        self.next_address = None if next_cursor is None else self.get_query_string({AFTER: next_cursor})
+        self.previous_address = None if previous_cursor is None else self.get_query_string({BEFORE: previous_cursor})
+        self.first_address = self.get_query_string() if cursor is not None else None
+        self.continue_address = self.previous_address if backwards else self.next_address
 
     def batches(
         self, request: HttpRequest, *columns: str, where: Q | None = None, size: int | None = None
@@ -279,24 +308,28 @@ class KeysetChangeList(ChangeList):
             cursor = boundary
 
     def _window(
-        self, request: HttpRequest, cursor: Any, candidates: int, *, ascending: bool
+        self, request: HttpRequest, cursor: Any, candidate_count: int, *, ascending: bool
     ) -> tuple[QuerySet[Any], Any]:
-        """Returns the matches among the next `SCANNED_ROWS_MAX` rows, and the last key read if more may follow.
+        """Returns the matches in the window after the cursor, and its boundary, which is None if no rows lie beyond.
 
-        If the scan lists candidates, it covers the given number of those instead.
+        The `Scan` decides where the window ends:
+
+        - If it has candidates: after `candidate_count` of them.
+        - If no index finds the matches, or the search needs a range of keys: after `SCANNED_ROWS_MAX` of the rows that
+          the model admin's `scanned` returns, which are usually the whole table.
+        - If a filter has narrowed the list to a part of an index: after `SCANNED_ROWS_MAX` entries of that part.
+        - Otherwise an index finds exactly the matches, and the window has no end.
         """
         key, scan = self.model_admin.keyset, self.scan
         order = key if ascending else f"-{key}"
         if scan.candidates is not None:
-            keys = scan.candidates.after(cursor, ascending, candidates)
+            keys = scan.candidates.after(cursor, ascending, candidate_count)
             listed = using_index(self.queryset.filter(**{f"{key}__in": keys}).order_by(order), PRIMARY)
-            return listed, keys[-1] if len(keys) == candidates else None
+            may_have_more = len(keys) == candidate_count
+            return listed, keys[-1] if may_have_more else None
         beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
         window = Q() if cursor is None else Q((beyond, cursor))
         boundary, index, scope = None, None, Q()
-        # If no index finds the matches, or the search needs a range of keys, the window ends after `SCANNED_ROWS_MAX`
-        # of the rows that the model admin names, usually the table's. If a filter has narrowed the list to a part of an
-        # index, it ends after as many entries of that part. In all other cases, the window has no end.
         if not scan.is_indexed or scan.search_in_range:
             scanned = self.model_admin.scanned(request, self.root_queryset)
             boundary = _scan_boundary(scanned, window & scan.key_range, key, ascending=ascending)
@@ -342,7 +375,8 @@ def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool)
     rows = using_index(scanned.rows, scanned.index).filter(scanned.scope, key_range)
     keys = rows.order_by(order).values_list(key, flat=True)
     last = slice(SCANNED_ROWS_MAX - 1, SCANNED_ROWS_MAX)
-    # Several parts must be sorted together. No part contributes keys beyond its own boundary, which bounds that sort.
+    # The database has to sort the keys of all parts together. If one part alone reaches the limit at some key, the
+    # boundary cannot lie beyond that key. Cutting the range there first keeps the sort small.
     for part in scanned.parts:
         if (part_boundary := keys.filter(part)[last].first()) is not None:
             keys = keys.filter(Q((within, part_boundary)))
@@ -379,6 +413,7 @@ def _choice_labels(spec: Any) -> dict[str, Any]:
 
 
 def _lookup_title(model: Any, lookup: str) -> str:
+    """Names a field lookup from the URL by its field, and by its operator unless that tests for equality."""
     column, operator = _parse_lookup(model, lookup)
     title = str(getattr(column, "verbose_name", lookup))
     return title if operator in ("exact", "in") else f"{title} ({operator})"

@@ -71,7 +71,7 @@ class SearchMixin:
             scan.search_mode = mode.name
             if match := mode.find(request, queryset, term):
                 if match.is_indexed:
-                    # The match lists its primary keys, so the index range and candidates of the filters are dropped.
+                    # The match lists its primary keys. That beats the index range or candidates that a filter has set.
                     scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
                 scan.candidates = scan.candidates or match.candidates
                 scan.key_range &= match.key_range
@@ -81,6 +81,7 @@ class SearchMixin:
         return queryset.none(), False
 
     def search_modes(self, request: HttpRequest) -> Sequence[SearchMode]:
+        """Returns the modes in the order in which they are tried: the indexed fields, and then the others."""
         label = self.indexed_search_label or self._field_names(self._indexed_fields())
         modes = [SearchMode("indexed", label, self._find_indexed)]
         if self.unindexed_search:
@@ -126,10 +127,14 @@ def actor_named(name: str) -> Q:
 
 
 def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
-    """Finds the `visible` rows that meet any of the conditions, with one index lookup for each."""
+    """Finds the `visible` rows that meet any of the conditions, with one index lookup for each.
+
+    A condition with few matches is replaced by their primary keys. One with too many is *broad*, and makes the list
+    scan for it.
+    """
     model = visible.model
     keys: list[Any] = []
-    broad: list[Q] = []  # the conditions that match too many rows to list their keys
+    broad: list[Q] = []
     for condition in conditions:
         found = few_values(model._default_manager.filter(condition), "pk")
         if found is None:
@@ -142,8 +147,11 @@ def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
         keys = list(visible.filter(pk__in=keys).order_by().values_list("pk", flat=True))
     if not keys and not broad:
         return None
-    if not keys and len(broad) == 1 and (span := span_of(model._default_manager.filter(*broad))):
-        return Match(broad[0], key_range=Q(pk__range=span))
+    if not keys and len(broad) == 1:
+        # The matches may all be old. Limiting the scan to their range of keys keeps the first pages from being empty.
+        span = span_of(model._default_manager.filter(*broad))
+        if span:
+            return Match(broad[0], key_range=Q(pk__range=span))
     return Match(Q(Q(pk__in=keys), *broad, _connector=Q.OR), is_indexed=not broad)
 
 

@@ -27,7 +27,7 @@ class OrbitError(Exception):
         self.message = message or self.default_message
         self.details: list[Detail] = list(details)
         self.retry_after_ms = self.default_retry_after_ms if retry_after_ms is None else retry_after_ms
-        self.parts: Sequence[OrbitError] = ()  # the errors that `combined` has joined
+        self.parts: Sequence[OrbitError] = ()  # the errors that `combined` has joined; admin forms show each one
         super().__init__(self.message)
 
     @classmethod

@@ -82,12 +82,18 @@ def path(text: str) -> Path:
 
 
 def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> dict[str, Any]:
-    """Returns the values of the options `names` that are on the command line, where each begins with `prefix`."""
+    """Returns the values of those options in `names` that are on the command line.
+
+    With the prefix "app_", for example, the option `--app-max-running` is returned under the name "max_running".
+    """
     return {name: options[prefix + name] for name in names if options[prefix + name] is not None}
 
 
 def limits_given(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """Like `given`, with None for `none`. Raises CommandError if no limit is given."""
+    """Like `given`, but the word `none` becomes None, which removes a limit. Raises CommandError if no limit is given.
+
+    The parser cannot return None for that word, because there None means that the option was omitted.
+    """
     limits = {name: None if value == NONE else value for name, value in given(options, names).items()}
     if not limits:
         raise CommandError("specify at least one of " + ", ".join("--" + name.replace("_", "-") for name in names))

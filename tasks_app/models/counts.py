@@ -40,9 +40,14 @@ def count_sql(connection: BaseDatabaseWrapper, alias: str, key: str, column: str
 
 
 class CountField(models.BigIntegerField):
-    """A count that includes its parts wherever a query reads it. Writing back what was read would add them twice."""
+    """A count that includes its parts wherever a query reads it.
+
+    If a queue's row has 10 and its two parts have +3 and -1, then `queue.unfinished` is 12. Never write such a value
+    back, because the parts would then be added twice.
+    """
 
     def get_col(self, alias: str | None, output_field: Any = None) -> Col:
+        """Returns the expression that stands for this field. Django calls this when it builds a query."""
         if alias is None:  # Django is compiling a constraint, which can read only its own row.
             return super().get_col(alias, output_field)  # type: ignore[arg-type]
         return _WholeCount(alias, self, output_field)

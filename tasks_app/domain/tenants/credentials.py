@@ -1,9 +1,11 @@
 """Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials.
 
-A derived credential is one whose token a Django project computes from its secret key (`project_credentials.py`).
+`authenticate` turns a request's token into a `Principal`, which has the permitted actions and the *scope*: the queues
+that it may use. A transaction can read the principal again with `authorize`, in case it has been revoked since. Orbit
+itself and the users of the admin site have no credential, so `operator_of` makes up a principal for them.
 
-A credential's *scope* is the queues that it may use. An *operator* principal has no credential, and may do everything
-in one namespace.
+The second half of the module manages credentials. Most have a random token. The token of a *derived* credential is
+computed from a Django project's secret key instead (`project_credentials.py`).
 """
 
 import hashlib
@@ -130,8 +132,12 @@ def authenticate(token: str) -> Principal:
 
 
 def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
-    """The current principals of authenticated credentials, by id, without those that are no longer valid."""
-    listed, principals = placeholders(credential_ids), {}
+    """Returns the current principals of these credentials by ID, and leaves out the credentials that are not valid.
+
+    Subscriptions stay open for long, so the server checks their credentials again, many in one read.
+    """
+    listed = placeholders(credential_ids)
+    principals: dict[str, Principal] = {}
     with reading() as tx:
         select = _PRINCIPALS.format(now=tx.now_sql)
         found = tx.rows(f"{select} WHERE c.credential_id IN ({listed})", list(credential_ids))
@@ -235,7 +241,8 @@ def _operator_query(tx: Tx, namespace_id: str) -> Query:
 def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]], queue_ids: Collection[str] | None = None) -> Principal:
     """The principal that the rows of `principal_query` describe. Raises Unauthenticated.
 
-    It reads the credential's queues, unless they are given. It also sets `tx.now_us` from the row, unless that is set.
+    `queue_ids` is the credential's scope, if the caller has already read it. The row includes the database's clock,
+    which saves `tx.now_us` a query of its own.
     """
     if not rows:
         raise Unauthenticated()
@@ -243,10 +250,12 @@ def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]], queue_ids: Collection[
     tx.set_now(row.now_us)
     if row.revoked_at is not None or (row.expires_at is not None and row.expires_at <= int(row.now_us)):
         raise Unauthenticated()
-    scope = None
-    if not row.all_queues and queue_ids is not None:
+    scope: frozenset[str] | None
+    if row.all_queues:
+        scope = None
+    elif queue_ids is not None:
         scope = frozenset(queue_ids)
-    elif not row.all_queues:
+    else:
         found = tx.rows("SELECT queue_id FROM orbit_credential_queue WHERE credential_id = %s", [row.credential_id])
         scope = frozenset(queue_id for (queue_id,) in found)
     return Principal(
@@ -344,8 +353,9 @@ def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str |
 def derived_credentials(namespace_id: str) -> QuerySet[Credential]:
     """The credentials whose tokens a Django project derives from its secret keys."""
     named = Credential.objects.filter(namespace_id=namespace_id, name=DERIVED_NAME)
-    # Earlier releases could rotate one. Its successor has the same name, but a random token.
-    return named.exclude(pk__in=named.exclude(rotated_to=None).values("rotated_to"))
+    # Earlier releases could rotate a derived credential. Its successor has the same name, but a random token.
+    successors = named.exclude(rotated_to=None).values("rotated_to")
+    return named.exclude(pk__in=successors)
 
 
 def is_derived(credential: Credential) -> bool:
@@ -364,8 +374,10 @@ def rotate_credential(
 ) -> IssuedCredential:
     """Issues a new credential with the same permissions. The old one expires after `overlap_seconds`.
 
-    By default the new credential keeps the original expiry time, so a rotation does not extend access. Raises NotFound,
-    FailedPrecondition for a derived credential, and InvalidArgument if that time has passed and no other was given.
+    By default the new credential keeps the original expiry time, so a rotation does not extend access.
+
+    Raises NotFound, FailedPrecondition for a derived credential, and InvalidArgument if the new credential would
+    already have expired.
     """
     rows = Credential.objects.filter(credential_id=credential_id)
     old = first_or_not_found(rows.select_for_update().filter(revoked_at=None), "no such credential, or it was revoked")
@@ -389,7 +401,7 @@ def rotate_credential(
         actor=actor,
         name=old.name,
     )
-    # Even without an overlap, the old credential expires a microsecond from now, so never at its time of creation.
+    # The overlap is at least a microsecond, because a constraint requires a credential to expire after its creation.
     ends_at = to_datetime(tx.now_us + max(1, overlap_seconds * US_PER_SECOND))
     rows.update(expires_at=min(ends_at, old.expires_at or ends_at), rotated_to=issued.credential_id)
     data = {"rotated_to": issued.credential_id, "overlap_seconds": overlap_seconds}
@@ -400,7 +412,8 @@ def rotate_credential(
 def _original_expiry(credential: Credential) -> int | None:
     """Returns when a credential would have expired without rotations.
 
-    A rotation shortens the old credential's life, and by default passes its expiry on. So the last successor has it.
+    A rotation shortens the old credential's life, and by default gives the original expiry time to the successor.
+    So this follows the successors to the last one.
     """
     while credential.rotated_to is not None:
         credential = Credential.objects.get(credential_id=credential.rotated_to)
@@ -408,7 +421,7 @@ def _original_expiry(credential: Credential) -> int | None:
 
 
 def file_members(namespace: Namespace, queues: Mapping[str, str], issued: IssuedCredential) -> dict[str, Any]:
-    """The members of a credentials file other than its URL. `queues` maps names in its scope to ids."""
+    """Returns the JSON members of a credentials file, except `url`. `queues` maps the scope's queue names to IDs."""
     return {
         "application_id": namespace.application_id,
         "namespace_id": namespace.namespace_id,

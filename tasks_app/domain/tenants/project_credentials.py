@@ -1,14 +1,13 @@
-"""Sets up the namespace and the credentials of a Django project that runs its own nodes.
+"""Sets up the namespace and the credentials of a Django project that runs its own servers (nodes).
 
-A *node* is a server. The keys that it *lists* are its current secret key and the fallbacks. A credential whose token
-comes from such a key is *derived*.
+The project derives a token from each of its secret keys, so that its processes need no credentials file. When a node
+starts, `set_up_project` stores a credential for the token of its current key and of each fallback key. Any number of
+nodes may do this at once, and with different keys during a deploy.
 
-The project derives a token from each of its secret keys, so that its processes need no credentials file. Any number of
-nodes may run this at once, and with different keys during a deploy.
-
-A node cannot tell whether a key that it does not list belongs to the previous deploy, to the next one, or to one that
-was rolled back. It therefore lets every such credential expire after an overlap, and each running node keeps removing
-the expiry from the credentials of its own keys. A key stays valid only for as long as some node lists it.
+A key that has been removed must stop working. But a node that finds the credential of a key that it does not have
+cannot tell where that key is from: the previous deploy, the next one, or one that was rolled back. So the node only
+lets the credential expire after `OVERLAP_SECONDS`. Meanwhile, the `renewal` loop of each running node removes the
+expiry from the credentials of its own keys. A key therefore stays valid for as long as some node has it.
 """
 
 import shlex
@@ -51,7 +50,9 @@ def set_up_project(
     actor: Actor,
     outbox: ProjectOutbox | None = None,
 ) -> None:
-    """Creates what is missing. `tokens` begins with that of the current key, followed by those of the fallbacks.
+    """Creates the application, the namespace and the credentials if they are missing.
+
+    `tokens[0]` is the token of the current secret key, and the rest are the tokens of the fallback keys.
 
     Raises FailedPrecondition if the namespace has another policy or outbox, or if the current key's credential was
     revoked or rotated.
@@ -107,9 +108,9 @@ def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
 
 
 def is_in_use_by_project(credential: Credential) -> bool:
-    """Whether a project derives this credential from a key that it still lists.
+    """Whether a project derives this credential from a key that it still has.
 
-    The credential of a key that was removed gets an expiry time, so one without it is still listed.
+    The credential of a removed key gets an expiry time, so a credential without an expiry time is in use.
     """
     return credential.expires_at is None and is_derived(credential)
 
@@ -131,10 +132,10 @@ def _keep_only(tx: Tx, namespace_id: str, tokens: Sequence[str], actor: Actor) -
     """Makes the credentials of `tokens` permanent, and lets other derived ones expire. Needs the application's lock."""
     digests = [token_digest(token) for token in tokens]
     derived = derived_credentials(namespace_id).filter(revoked_at=None, rotated_to=None)
-    for listed in derived.filter(token_digest__in=digests).exclude(expires_at=None):
-        _set_expiry(tx, listed, None, actor)
-    for unlisted in derived.filter(expires_at=None).exclude(token_digest__in=digests):
-        _set_expiry(tx, unlisted, tx.now_us + OVERLAP_SECONDS * US_PER_SECOND, actor)
+    for of_own_key in derived.filter(token_digest__in=digests).exclude(expires_at=None):
+        _set_expiry(tx, of_own_key, None, actor)
+    for of_other_key in derived.filter(expires_at=None).exclude(token_digest__in=digests):
+        _set_expiry(tx, of_other_key, tx.now_us + OVERLAP_SECONDS * US_PER_SECOND, actor)
 
 
 def _set_expiry(tx: Tx, credential: Credential, expires_at: int | None, actor: Actor) -> None:

@@ -1,8 +1,9 @@
 """Creates, changes, pauses, resumes and reads queues. Their counters belong to `quotas.py`.
 
-A deleted queue keeps its row, with `deleted_at` set. A *fault* is one invalid value, and `Faults.refusal()` returns a
-single error for all of them, or None. A namespace's policy is STRICT or AGED, and only STRICT allows the settings for
-weights and priorities.
+Settings are validated by `_faults_of`, which collects all invalid values so that one error can report them. Every
+change of an existing queue then ends in `_write`, which also audits it and wakes the claims.
+
+A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the same name revives that row.
 """
 
 from collections.abc import Mapping
@@ -60,10 +61,10 @@ class QueueSettings:
 
 
 def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """A new queue of the credential's namespace. The name of a deleted queue gets that queue's id again.
+    """Creates a queue in the credential's namespace. If a deleted queue had the name, the queue gets its ID again.
 
-    Raises InvalidArgument, AlreadyExists (with the `queue_id` that has the name), PermissionDenied for a credential
-    that is confined to a list of queues: it could not see the new one. FailedPrecondition at the limit of queues.
+    Raises InvalidArgument, AlreadyExists (with the `queue_id` that has the name), and FailedPrecondition at the limit
+    of queues. A credential that is confined to a list of queues gets PermissionDenied: it could not see the new one.
     """
 
     def run(tx: Tx) -> Queue:
@@ -98,10 +99,12 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
     data = {"name": settings.name, **values}
     named = Queue.objects.filter(namespace=namespace, name=settings.name)
     if taken := named.first():
-        # A deleted queue is revived. The locked read checks again that it is deleted, in case another call revived it.
-        if taken.deleted_at is not None and (deleted := named.exclude(deleted_at=None).select_for_update().first()):
-            changes = {**values, "paused": False, "pause_reason": None, "deleted_at": None}
-            return _write(tx, deleted, changes, "queue.create", actor=actor, data=data)
+        if taken.deleted_at is not None:
+            # The locked read checks again that the queue is deleted, in case another call has revived it.
+            deleted = named.exclude(deleted_at=None).select_for_update().first()
+            if deleted is not None:
+                revived = {**values, "paused": False, "pause_reason": None, "deleted_at": None}
+                return _write(tx, deleted, revived, "queue.create", actor=actor, data=data)
         raise AlreadyExists.about("name", "is taken", "a queue with this name already exists", queue_id=taken.queue_id)
     queue = Queue.objects.create(
         queue_id=ids.new_id(tx.now_us),
@@ -132,7 +135,7 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
             )
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
         # A limit is checked against the queue's own row, so the servers' count parts must first be merged into it.
-        if not different.keys().isdisjoint(count_parts.LIMITS):
+        if any(name in different for name in count_parts.LIMITS):
             count_parts.close(tx, [queue_id])
         return _write(tx, queue, different, "queue.change", actor=actor)
 
@@ -208,7 +211,7 @@ def _write(
         revision_before=queue.revision, revision_after=queue.revision + 1,
         data=data or {"before": before, "after": dict(changes)},
     )  # fmt: skip
-    if not changes.keys().isdisjoint(KEY_LIMITS):
+    if any(name in changes for name in KEY_LIMITS):
         # Fairness keys that the old limits kept from starting tasks must be considered again.
         key_settings.reopen_all(tx, queue.queue_id)
     # A raised limit or a resumed queue may allow tasks to run, so wake the claims that found nothing.
@@ -247,10 +250,11 @@ def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
     faults.range("default_priority", changes.get("default_priority"), lowest, highest)
     if changes.get("retry_priority", RetryPriority.KEEP) not in RetryPriority.values:
         faults.add("retry_priority", "must be KEEP or LOWER", allowed=RetryPriority.values)
+    # A namespace's priority policy is STRICT or AGED. Under AGED, these settings must keep their defaults.
     if policy == Policy.AGED and not faults.found:
-        neutral = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
-        for name, value in neutral.items():
-            if changes.get(name, value) != value:
+        defaults = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
+        for name, default in defaults.items():
+            if changes.get(name, default) != default:
                 faults.add(name, "is allowed only in a STRICT namespace")
     return faults
 
@@ -279,4 +283,5 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
     if principal.queue_scope is not None:
         queues = queues.filter(queue_id__in=principal.queue_scope)
     found = list(queues.order_by("queue_id")[: limit + 1])
-    return found[:limit], found[limit - 1].queue_id if len(found) > limit else None
+    continue_after = found[limit - 1].queue_id if len(found) > limit else None
+    return found[:limit], continue_after

@@ -3,6 +3,9 @@
 Each comparison is one statement, so it sees a consistent snapshot. To limit the load, checks take no locks, scan tables
 in chunks by primary key, and count from the claim index. Only counters can be repaired, by recounting their rows. Any
 other finding indicates a bug or disk corruption and needs an operator.
+
+This module has the registry of checks, `walk` for scanning a table, and the check and repair of the counters.
+`row_checks.py` has most of the other checks.
 """
 
 import json
@@ -52,7 +55,7 @@ _checks: dict[str, Check] = {}
 
 
 def register(name: str, check: Check) -> None:
-    """Adds a check; apps above this one add those of their own rows."""
+    """Adds a check for `orbit_check` to run. Other apps call this for their own tables."""
     _checks[name] = check
 
 
@@ -94,6 +97,11 @@ def sql_list(words: Iterable[str]) -> str:
 
 def counters() -> Iterator[Finding]:
     """Checks the stored counts of applications, queues and resource keys against their tasks."""
+    yield from _check_applications_and_queues()
+    yield from _check_resource_keys()
+
+
+def _check_applications_and_queues() -> Iterator[Finding]:
     for application_id in Application.objects.order_by("pk").values_list("pk", flat=True):
         queue_ids = Queue.objects.filter(application_id=application_id).order_by("pk").values_list("pk", flat=True)
         for kind, identity in [("application", application_id), *(("queue", queue_id) for queue_id in queue_ids)]:
@@ -101,6 +109,10 @@ def counters() -> Iterator[Finding]:
                 drift = drift_of(tx, kind, identity)
             if drift is not None:
                 yield _finding(drift)
+
+
+def _check_resource_keys() -> Iterator[Finding]:
+    """Checks that each key's `held` equals the number of tasks that have its permits, and is within the limit."""
     keys = walk_resource_keys(
         "SELECT k.resource_ref, k.held, n.resource_limit, (SELECT COUNT(*) FROM orbit_task t"
         f" WHERE t.resource_ref = k.resource_ref AND t.state IN {sql_list(HOLDS_RESOURCE_KEY)}),"
@@ -112,7 +124,8 @@ def counters() -> Iterator[Finding]:
     for ref, held, limit, counted, with_inquiry in keys:
         if held != counted:
             yield _finding(CounterDrift(RESOURCE_KEY, ref, {"held": held}, {"held": counted}))
-        # Tasks with an inquiry may exceed the limit: they may have become UNKNOWN while they waited for the key.
+        # An UNKNOWN task counts as a holder of its key. But a task with an inquiry may have become UNKNOWN while it
+        # was still waiting for a permit, so such tasks may exceed the limit.
         if counted - with_inquiry > limit:
             yield Finding("counters", f"resource key {ref}", f"is held by {counted} tasks, the limit is {limit}")
 
@@ -120,18 +133,19 @@ def counters() -> Iterator[Finding]:
 def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
     """Compares the counters of one row with its tasks; None if they agree or the row is gone."""
     index = tx.dialect.force_index("task_to_claim")
-    of_row = {
+    tasks_of_row = {
         "application": f"{index} WHERE queue_id IN (SELECT queue_id FROM orbit_queue WHERE application_id = %s)",
         "queue": f"{index} WHERE queue_id = %s",
         RESOURCE_KEY: " WHERE resource_ref = %s",
     }[kind]
+    # For each counter's column, the states of the tasks that it counts.
     columns = {"held": HOLDS_RESOURCE_KEY} if kind == RESOURCE_KEY else {"unfinished": UNFINISHED, "running": LEASED}
     key = _PRIMARY_KEYS[kind]
     # `count_sql` adds the servers' count parts to the column of the row `o`. A resource key has no parts.
     stored_sql = {name: name if kind == RESOURCE_KEY else count_sql(tx.connection, "o", key, name) for name in columns}
     # The query selects two values for each counter: first the stored one, then the counted one.
     pairs = ", ".join(
-        f"{stored_sql[column]}, (SELECT COUNT(*) FROM orbit_task{of_row} AND state IN {sql_list(states)})"
+        f"{stored_sql[column]}, (SELECT COUNT(*) FROM orbit_task{tasks_of_row} AND state IN {sql_list(states)})"
         for column, states in columns.items()
     )
     row = tx.row(f"SELECT {pairs} FROM orbit_{kind} o WHERE {key} = %s", [identity] * (len(columns) + 1))
@@ -154,8 +168,8 @@ def _finding(drift: CounterDrift) -> Finding:
 def repair(drift: CounterDrift, *, actor: Actor) -> bool:
     """Resets the counters to the current task counts. Returns False if they already match.
 
-    The row is locked first, and its count parts (the servers' own rows for its counts) are closed. Every transaction
-    that changes its tasks then changes the row, so none can commit between this count and this commit.
+    No task may change between the count and the write. So this first closes the count parts, which forces every
+    transaction that changes the tasks to update the row itself. It then locks the row, so those transactions wait.
     """
     table, where = f"orbit_{drift.kind}", f"WHERE {_PRIMARY_KEYS[drift.kind]} = %s"
 
@@ -168,8 +182,10 @@ def repair(drift: CounterDrift, *, actor: Actor) -> bool:
         current = drift_of(tx, drift.kind, drift.identity)
         if current is None:
             return False
-        # A key's permits determine which of its waiting tasks are claimable, so maintenance must recheck them.
-        columns = current.counted | ({"recheck_at": tx.now_us} if drift.kind == RESOURCE_KEY else {})
+        columns = dict(current.counted)
+        if drift.kind == RESOURCE_KEY:
+            # A key's permits determine which of its waiting tasks are claimable, so maintenance must recheck them.
+            columns["recheck_at"] = tx.now_us
         assignments = ", ".join(f"{column} = %s" for column in columns)
         tx.execute(f"UPDATE {table} SET {assignments} {where}", [*columns.values(), drift.identity])
         data = {"before": current.stored, "after": current.counted}

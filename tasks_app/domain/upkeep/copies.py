@@ -33,8 +33,10 @@ UNFINISHED_RECOVERY = "a recovery is unfinished: wait for orbit_recover, or run 
 class CopyGuard:
     """Refuses this process's transactions while the database is a copy or is being recovered.
 
-    `previous_keys` are secret keys that are being replaced. With `adopts`, a database that has no fingerprint gets one.
-    `DatabaseHeld` is the error that says that the database must not be used for now.
+    A fingerprint includes digests of the secret keys, and `previous_keys` are the keys that are being replaced.
+
+    With `adopts`, a database that has no fingerprint gets one. A project's development server turns that off, so that
+    developers can copy their folder.
     """
 
     def __init__(self, previous_keys: Sequence[str] = (), *, adopts: bool = True) -> None:
@@ -61,7 +63,7 @@ class CopyGuard:
         return stored is not None and self._current().is_copy_of(Fingerprint.from_json(stored))
 
     def confirm(self, database_id: str) -> bool:
-        """Makes a copy an original of its own. Returns False if the database has another id."""
+        """Stores a copy's current fingerprint, so that servers may use it. Returns False if it has another ID."""
         row = DatabaseIdentity.objects.filter(database_id=database_id)
         if self.is_copy():
             fingerprint = self._current().to_json()
@@ -78,8 +80,9 @@ class CopyGuard:
     def _compare(self) -> None:
         """Raises DatabaseHeld if the database is a copy, is being recovered or awaits its first migration.
 
-        Otherwise it adds any new database server or secret key to the stored fingerprint, so that a failover today and
-        a key rotation next month do not add up to a copy.
+        Otherwise it adds any new database server or secret key to the stored fingerprint. A database counts as a copy
+        if both its server and its key are unknown. So without this, a failover today and a key rotation next month
+        would add up to a copy.
         """
         if first_start.is_pending():
             raise DatabaseHeld(NOT_MIGRATED)

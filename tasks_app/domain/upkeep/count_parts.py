@@ -1,4 +1,10 @@
-"""Decides when a server opens, folds and closes count parts. `limits/count_parts.py` explains these operations."""
+"""Decides when a server opens, folds and closes count parts.
+
+A count part is a server's own row for its changes to a queue's counts, which spares it the lock on the queue's row.
+A server *opens* a part soon after it has changed the counts of a queue without limits, if other servers are running.
+Every few seconds, some server *folds* the queue's parts: it adds them to the queue's row and sets them to zero. To
+*close* the parts is to fold and delete them. `limits/count_parts.py` implements the three operations.
+"""
 
 import time
 from collections import defaultdict
@@ -23,18 +29,21 @@ QUEUES_PER_TRANSACTION: Final = 50
 
 
 class PartUpkeep:
-    """Maintains the parts. Every server runs one. The first to find that a queue is due folds all the queue's parts."""
+    """The periodic job that maintains the parts.
+
+    Every server runs one. The first server to find that a queue is due folds all the queue's parts.
+    """
 
     def __init__(self, incarnation: str) -> None:
-        count_parts.this_process.incarnation = incarnation
+        count_parts.this_process.incarnation = incarnation  # identifies this server's own parts
         # Both are in monotonic seconds.
         self._check_every_step_until = 0.0
         self._next_idle_check_at = 0.0
         self._has_seen_parts = False
 
     def step(self) -> None:
-        """Folds the parts that are due, and opens parts for the queues that this server wrote and that need one."""
-        written = count_parts.this_process.take_written()
+        """Folds the parts that are due. Then opens parts for the queues that this server changed without one."""
+        written = count_parts.this_process.take_written()  # the queues whose counts it changed since the last step
         without_part = [queue_id for queue_id in written if queue_id not in count_parts.this_process.parts]
         self._fold_if_worth_checking(has_written_parts=len(without_part) < len(written))
         if without_part:
@@ -55,7 +64,11 @@ class PartUpkeep:
         self._in_batches(count_parts.open_own_parts, eligible.values_list("application_id", "pk"))
 
     def fold_due(self) -> None:
-        """Closes the parts of the queues that need a recount, and folds the others' if that is due."""
+        """Folds the parts of the queues that are due.
+
+        If a release that ignores parts may have made a queue's counts wrong, the queue needs a recount. Its parts are
+        closed instead.
+        """
         with reading() as tx:
             found = tx.rows(*self._queues_with_parts)
         self._has_seen_parts = bool(found)

@@ -1,9 +1,10 @@
-"""Erases the payloads of sensitive tasks that no longer need them, and what may quote those payloads.
+"""Erases the payloads of sensitive tasks that no longer need them, and the errors and logs that may quote them.
 
-The ledger makes a task's erasure due when the task ends. Older servers do not, so every erasure is also checked at
-growing intervals. See docs/internals/decisions/sensitive-tasks.md.
+Each sensitive task has an `Erasure` row, which says when to check the task next. A maintenance loop calls `erase_due`.
+If nothing needs the payload any more, the check erases it and deletes the row. Otherwise it sets a later time.
 
-An `Erasure` is the row that says when to check a sensitive task next. It is deleted once the payload is erased.
+The ledger makes the check due when the task ends. An older server ends a task without doing that, so the checks also
+repeat at growing intervals. See docs/internals/decisions/sensitive-tasks.md.
 """
 
 import json
@@ -46,7 +47,7 @@ def _check(tx: Tx, erasure: Erasure) -> None:
     if task is None or task.erased_at is not None:
         pending.delete()
         return
-    _mark_copies(tx, task)
+    _mark_replay_and_children(tx, task)
     if _needs_payload(tx, task):
         now = to_datetime(tx.now_us)
         pause = timedelta(seconds=seconds_to_next_check(now - task.updated_at))
@@ -66,30 +67,40 @@ def _find(task_id: str | None) -> Task | None:
     return None if task_id is None else Task.objects.defer("payload", "result").filter(pk=task_id).first()
 
 
-def _mark_copies(tx: Tx, task: Task) -> None:
+def _mark_replay_and_children(tx: Tx, task: Task) -> None:
     """Marks the task's replay and children as sensitive. An older server creates them as ordinary tasks."""
     sql = f"SELECT t.task_id FROM {children_sql(tx)} WHERE c.parent_id = %s AND t.is_sensitive IS NULL"
     # A task that has had no attempt has submitted no children.
-    copies = [task_id for (task_id,) in tx.rows(sql, [task.pk])] if task.attempts else []
+    unmarked = [task_id for (task_id,) in tx.rows(sql, [task.pk])] if task.attempts else []
     replay = _find(task.replayed_as)
     if replay is not None and not replay.is_sensitive:
-        copies.append(replay.pk)
-    for task_id in sorted(copies):
+        unmarked.append(replay.pk)
+    for task_id in sorted(unmarked):
         if Task.objects.filter(pk=task_id, is_sensitive=None).update(is_sensitive=True):
             Erasure.objects.create(task_id=task_id, due_at=to_datetime(tx.now_us))
 
 
 def _needs_payload(tx: Tx, task: Task) -> bool:
-    """Returns whether a run, a replay or a follow-up task may still read the payload.
+    """Returns whether a run, a replay, the parent or a follow-up task may still read the payload.
 
-    A parent that resumes a gather may compare its children's payloads. The `on_failure` and `on_settled` tasks get this
-    task's payload, so it stays until a worker has confirmed the failure, and for a while after a reconciliation.
+    A parent may compare its children's payloads when it resumes a gather. The follow-up tasks, `on_failure` and
+    `on_settled`, get this task's payload.
     """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
-    # A `Failure` row stands for an ending that a worker has yet to confirm, unless it is marked as CONFIRMED.
-    if task.state != TaskState.SUCCEEDED and Failure.objects.filter(pk=task.pk).exclude(watch_id=CONFIRMED).exists():
-        return True
+    return _awaits_on_failure(task) or _was_just_reconciled(tx, task)
+
+
+def _awaits_on_failure(task: Task) -> bool:
+    """Whether the task ended without success, and no worker has confirmed that failure yet."""
+    if task.state == TaskState.SUCCEEDED:
+        return False
+    # A confirmed failure has either no row, or a row that is marked as CONFIRMED.
+    return Failure.objects.filter(pk=task.pk).exclude(watch_id=CONFIRMED).exists()
+
+
+def _was_just_reconciled(tx: Tx, task: Task) -> bool:
+    """Whether a reconciliation ended the task within `RECONCILED_HOLD`, the time left for its follow-up task."""
     reconciled = Event.objects.filter(task_id=task.pk, type=EventType.RECONCILED, state__in=sorted(FINAL_STATES))
     return reconciled.filter(created_at__gt=to_datetime(tx.now_us) - RECONCILED_HOLD).exists()
 
@@ -115,7 +126,7 @@ def _erase_reports(task: Task) -> None:
     attempts = list(Attempt.objects.filter(task_id=task.pk))
     for attempt in attempts:
         if attempt.error or attempt.progress_message or attempt.late_report:
-            late_report = attempt.late_report and json.dumps({"outcome": json.loads(attempt.late_report)["outcome"]})
+            late_report = _outcome_only(attempt.late_report)
             Attempt.objects.filter(pk=attempt.pk).update(
                 error=_code_only(attempt.error), progress_message=None, late_report=late_report
             )
@@ -139,6 +150,13 @@ def _erase_progress_messages(task: Task) -> None:
         data = json.dumps({"percent": percent, "message": None})
         for first in range(0, len(event_ids), BATCH):
             with_ids(Event, event_ids[first : first + BATCH]).update(data=data)
+
+
+def _outcome_only(late_report: str | None) -> str | None:
+    """Returns the stored late report with its outcome, but without its other members."""
+    if not late_report:
+        return late_report
+    return json.dumps({"outcome": json.loads(late_report)["outcome"]})
 
 
 def _code_only(error: str | None) -> str | None:

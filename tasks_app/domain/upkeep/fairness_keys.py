@@ -1,19 +1,16 @@
 """Periodic work for fairness keys: removes the rows of idle keys, and corrects the rows that claims read.
 
-Claims read backlog rows (`KeyBacklog`), which summarize the claimable tasks of each key. See `fairness/backlogs.py`.
-Each row stands for one group: a key's tasks with the same lane, handler and tier. Each row also has the key's *share*:
-its reserved and running tasks, divided by its weight.
+`KeyUpkeep.step` does three jobs, for a few queues at a time:
 
-A row can outlast its tasks, for example when they begin to wait for a resource key. A share is wrong if a node has
-crashed before writing it. A row can be missing if an older release has changed the tasks. So each call of `step`
-compares one page of a queue's keys with their tasks, without locks, and the next call continues after that page.
+1. It deletes the `FairnessKey` rows that have expired.
+2. It looks for a resource key whose free permit goes unused, because the next task's fairness key may start nothing.
+3. It compares one page of the queue's backlog rows with the tasks, without locks, and corrects the rows that differ.
 
-The rows of a queue that several nodes serve always lag a little (`fairness/deferred.py`), so nearly every comparison
-ends in a correction under the queue's lock. Such a queue is compared less often if that takes long.
-
-In this file, a fairness key is *held* while it may start nothing, for whatever reason. That is unrelated to the lane
-HELD, which has the tasks that wait for their resource key. A task for which its resource key has a free permit is a
-*first waiter*, and is in the lane KEYED.
+Claims read the backlog rows (`KeyBacklog`, see `fairness/backlogs.py`) to choose a fairness key. A row says that the
+key has claimable tasks in one `Group`: a lane, a handler and a tier. The row also has the key's *share*, which is its
+reserved and running tasks divided by its weight. The rows can go wrong in three ways. A row outlasts its tasks, for
+example when they begin to wait for a resource key. A node crashes before it has written a share. Or an older release
+changes the tasks, and adds no row.
 """
 
 import time
@@ -35,11 +32,12 @@ from tasks_app.states import UNFINISHED, Lane, TaskState
 
 QUEUES_PER_STEP: Final = 10
 PAGE_ROWS: Final = 200
-HELD_KEYS_PER_STEP: Final = 20
+BLOCKED_KEYS_PER_STEP: Final = 20
 EXPIRED_BATCH: Final = 500
 PAUSE_RATIO: Final = 50  # A queue that several nodes serve pauses for this many times as long as its page took.
 PAUSE_SECONDS_MAX: Final = 30.0
 
+# A claimable task either needs no resource key (OPEN), or its resource key has a free permit for it (KEYED).
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
 
 
@@ -49,15 +47,16 @@ class KeyUpkeep:
     def __init__(self) -> None:
         self._last_queue = ""  # Here and below, the position "" means the beginning.
         self._last_key: dict[str, str] = {}  # by queue: the last key that was compared with its tasks
-        # By queue, where `_recheck_resource_keys` continues: after which fairness key, and how many tasks to skip.
-        self._held_position: dict[str, tuple[str, int]] = {}
+        # By queue, where `_next_blocked_tasks` continues: after which fairness key, and how many tasks to skip.
+        self._recheck_position: dict[str, tuple[str, int]] = {}
         self._paused_until: dict[str, float] = {}  # by queue, in monotonic seconds
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> bool:
         """Does one batch of each kind of work. Returns True if more is waiting and no failing queue is skipped."""
         expired = _expired_keys()
-        has_more = sum(map(len, expired.values())) == EXPIRED_BATCH
+        expired_count = sum(len(key_refs) for key_refs in expired.values())
+        has_more = expired_count == EXPIRED_BATCH
         with_keys = self._next_queues()
         skipped = self._failing_queues.skipped()
         for queue_id in sorted({*expired, *with_keys} - skipped):
@@ -75,13 +74,18 @@ class KeyUpkeep:
         return has_more and not self._failing_queues.skipped()
 
     def _next_queues(self) -> list[str]:
+        """Returns the next few queues that have fairness keys. After the last queue, it starts over."""
         queues = Queue.objects.filter(has_fairness_keys=True, queue_id__gt=self._last_queue).order_by("queue_id")
         queue_ids = list(queues.values_list("queue_id", flat=True)[:QUEUES_PER_STEP])
         self._last_queue = queue_ids[-1] if len(queue_ids) == QUEUES_PER_STEP else ""
         return queue_ids
 
     def _check_page_if_due(self, queue_id: str) -> bool:
-        """Like `_check_page`, but pauses between the pages of a queue that several nodes serve."""
+        """Like `_check_page`, but pauses between the pages of a queue that several nodes serve.
+
+        The rows of such a queue always lag a little (`fairness/deferred.py`). Nearly every comparison then ends in a
+        correction, which takes the queue's lock.
+        """
         if not deferred.applies_to(queue_id):  # Only this node serves the queue.
             self._paused_until.pop(queue_id, None)
             return self._check_page(queue_id)
@@ -99,41 +103,48 @@ class KeyUpkeep:
             is_wrong = bool(changes) and backlogs.is_out_of_date(tx, changes)
         if is_wrong:
             run_transaction(partial(_correct, queue_id=queue_id, changes=changes))
+        is_empty_first_page = not after and not changes
         if last_key is not None:
             self._last_key[queue_id] = last_key
-        elif not after and not changes and not _has_unfinished_keys(queue_id):  # The first page was empty.
+        elif is_empty_first_page and not _has_unfinished_keys(queue_id):
             run_transaction(partial(_clear_has_fairness_keys, queue_id=queue_id))
         return is_wrong and last_key is not None
 
     def _recheck_resource_keys(self, queue_id: str) -> None:
-        """Schedules a recheck of the resource keys whose first waiter belongs to a held fairness key.
+        """Schedules a recheck of the resource keys whose free permit is meant for a task that cannot start.
 
-        Such a waiter cannot start, and would leave its resource key unused. The recheck lets the tasks of other
-        fairness keys pass it.
+        Suppose that tasks A and B wait for one resource key, and that A is first, so only A is claimable. If A's
+        fairness key is blocked, for example by a pause, the permit stays unused. The recheck lets B pass A.
         """
-        after, seen = self._held_position.pop(queue_id, ("", 0))
-        # `opens_at` is above `backlogs.OPEN` in the rows of a key that may start nothing now.
-        held = KeyBacklog.objects.filter(queue_id=queue_id, opens_at__gt=backlogs.OPEN, lane=Lane.KEYED)
-        held = held.filter(fairness_key__gt=after).order_by("fairness_key")
-        keys = list(held.values_list("fairness_key", flat=True)[:HELD_KEYS_PER_STEP])
-        if not keys:
+        task_ids = self._next_blocked_tasks(queue_id)
+        if not task_ids:
             return
-        first_waiters = _tasks().filter(
-            queue_id=queue_id, state=TaskState.READY, fairness_key__in=keys, lane=Lane.KEYED
-        )
-        in_index_order = first_waiters.order_by("fairness_key", "handler_id", "tier", "dispatch_at")
-        task_ids = list(in_index_order.values_list("pk", flat=True)[seen : seen + PAGE_ROWS])
-        if len(task_ids) == PAGE_ROWS:
-            self._held_position[queue_id] = after, seen + PAGE_ROWS
-        elif len(keys) == HELD_KEYS_PER_STEP:
-            self._held_position[queue_id] = keys[-1], 0
         refs = set(with_ids(Task, task_ids).values_list("resource_id", flat=True))
-        has_others = Exists(Task.objects.filter(resource=OuterRef("pk"), state=TaskState.READY, lane=Lane.HELD))
-        blocked = list(
-            ResourceKey.objects.filter(has_others, pk__in=refs, recheck_at=None).values_list("pk", flat=True)
+        # The lane HELD has the tasks that wait for a permit, like B.
+        has_waiters = Exists(Task.objects.filter(resource=OuterRef("pk"), state=TaskState.READY, lane=Lane.HELD))
+        to_recheck = list(
+            ResourceKey.objects.filter(has_waiters, pk__in=refs, recheck_at=None).values_list("pk", flat=True)
         )
-        if blocked:
-            run_transaction(lambda tx: ResourceKey.objects.filter(pk__in=blocked).update(recheck_at=tx.now_us))
+        if to_recheck:
+            run_transaction(lambda tx: ResourceKey.objects.filter(pk__in=to_recheck).update(recheck_at=tx.now_us))
+
+    def _next_blocked_tasks(self, queue_id: str) -> list[str]:
+        """Returns the IDs of the next tasks that could get their resource key, but whose fairness key is blocked."""
+        after, skipped_tasks = self._recheck_position.pop(queue_id, ("", 0))
+        # `opens_at` is above `backlogs.OPEN` in the rows of a key that may start nothing now.
+        blocked = KeyBacklog.objects.filter(queue_id=queue_id, opens_at__gt=backlogs.OPEN, lane=Lane.KEYED)
+        blocked = blocked.filter(fairness_key__gt=after).order_by("fairness_key")
+        keys = list(blocked.values_list("fairness_key", flat=True)[:BLOCKED_KEYS_PER_STEP])
+        if not keys:
+            return []
+        tasks = _tasks().filter(queue_id=queue_id, state=TaskState.READY, fairness_key__in=keys, lane=Lane.KEYED)
+        in_index_order = tasks.order_by("fairness_key", "handler_id", "tier", "dispatch_at")
+        task_ids = list(in_index_order.values_list("pk", flat=True)[skipped_tasks : skipped_tasks + PAGE_ROWS])
+        if len(task_ids) == PAGE_ROWS:  # The same keys may have more tasks.
+            self._recheck_position[queue_id] = after, skipped_tasks + PAGE_ROWS
+        elif len(keys) == BLOCKED_KEYS_PER_STEP:  # More keys may follow.
+            self._recheck_position[queue_id] = keys[-1], 0
+        return task_ids
 
 
 def _expired_keys() -> dict[str, list[int]]:
@@ -154,7 +165,11 @@ def _delete_expired(tx: Tx, queue_id: str, key_refs: Sequence[int]) -> None:
 
 
 def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | None]:
-    """Returns the next keys that have ready tasks or backlog rows, and the last of them if more may follow."""
+    """Reads the next keys that have ready tasks or backlog rows. Returns them, and the last key if more may follow.
+
+    The keys are returned as a `KeyChanges`, as if a transaction had just made their tasks claimable. In that form,
+    `backlogs` can compare them with the stored rows, and correct the rows.
+    """
     ready = _tasks().filter(queue_id=queue_id, state=TaskState.READY, fairness_key__gt=after).order_by("fairness_key")
     tasks = list(ready.values_list("fairness_key", "lane", "handler_id", "tier")[:PAGE_ROWS])
     stored = KeyBacklog.objects.filter(queue_id=queue_id, fairness_key__gt=after).order_by("fairness_key")
@@ -171,7 +186,7 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
     for key, (_, lane, handler_ref, tier) in zip(task_keys, tasks, strict=True):
         if lane in _CLAIMABLE and (last_key is None or key < last_key):
             changes.note_claimable(queue_id, key, Group(lane, handler_ref, tier))
-    if last_key is not None:  # The page may end among this key's tasks.
+    if last_key is not None:  # The page may end among this key's tasks, so its groups are read separately.
         changes.of(queue_id, last_key).groups.update(_groups_of(tx, queue_id, last_key))
     return changes, last_key
 
@@ -213,7 +228,7 @@ def _clear_has_fairness_keys(tx: Tx, queue_id: str) -> None:
 
 
 def _has_unfinished_keys(queue_id: str) -> bool:
-    """Whether an unfinished task of the queue has a fairness key. Every key is above "", and NULL is not."""
+    """Whether an unfinished task of the queue has a fairness key. The test `> ""` matches every key, but not NULL."""
     return _tasks().filter(queue_id=queue_id, state__in=sorted(UNFINISHED), fairness_key__gt="").exists()
 
 

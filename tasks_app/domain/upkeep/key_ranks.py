@@ -1,10 +1,11 @@
 """Writes the changes to the order of fairness keys that this server keeps in memory (`fairness/deferred.py`).
 
-A key's *share* is the slots that its tasks occupy, relative to its weight. A queue's keys are *ranked* by their shares,
-and keys with equal shares take turns. Claiming or ending a task changes that order, and storing the change takes the
-queue's lock. If several servers serve the queue, each stores its changes in batches, so that its claims need not wait.
+Claims prefer the fairness key with the lowest *share*: the slots that its tasks occupy, relative to its weight. Keys
+with equal shares take turns. So claiming or ending a task changes the order of the keys, and storing that change takes
+the queue's lock.
 
-`deferred.unwritten` has the changes that are not stored yet, and a queue's *batch* is all of its changes there.
+If several servers serve a queue, their claims would wait for each other at that lock. Each server therefore collects
+its changes in `deferred.unwritten`, and `RankWriter` stores them soon afterwards, in one batch for each queue.
 """
 
 import time
@@ -28,10 +29,11 @@ class RankWriter:
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> None:
-        """Writes the batches, and lets the next ones gather."""
+        """Writes the batches, and then sleeps, so that further changes gather into the next batches."""
         began = time.monotonic()
         self.write()
-        time.sleep(min(max(PAUSE_RATIO * (time.monotonic() - began), PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
+        pause_seconds = PAUSE_RATIO * (time.monotonic() - began)
+        time.sleep(min(max(pause_seconds, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
         if deferred.unwritten.queue_ids():
             deferred.unwritten.wakeup.set()  # This event wakes the loop that calls `step`.
 

@@ -1,15 +1,18 @@
 """Periodically measures the state of the whole system on one node, and stores it for every node's `/metrics`.
 
-A scrape only reads the single row of `orbit_observation`. The first maintenance process to run after `due_at` takes the
-next observation, so the cluster measures once and logs each change once. An observation takes no locks and has a
-bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries, and is followed by a pause of at least
-`PAUSE_RATIO` times its duration.
+A scrape only reads the single row of `orbit_observation`, with `latest`. Every maintenance process calls
+`observe_if_due`, and the first to do so after `due_at` takes the next observation. So the cluster measures once, and
+logs each change once. `_observe` measures:
 
-In this module, a "tier" is the due, unclaimed tasks of one priority in one queue, and not the column `tier`. The
-"named" queues and applications are those that get metric series of their own. The rest are summed under `OTHER`.
+- The tasks of each queue and application. Only the busiest are *named*, which means that they get metric series of
+  their own. The rest are summed under `OTHER`.
+- The due, unclaimed tasks of each priority in a queue. Such a group is a `Tier`, which is not the column `tier`. It is
+  *starving* while its oldest task has waited longer than `ORBIT_STARVATION_ALERT_MS`.
+- The items that need an operator's attention, such as dead letters.
+- The differences between stored counters and what they count (`Drift`).
 
-A tier is "starving" while its oldest task has waited longer than `ORBIT_STARVATION_ALERT_MS`. A "drift" is a difference
-between a stored counter and what it counts. An application is "late" if its time-based changes are overdue.
+An observation takes no locks and has a bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries,
+and is followed by a pause of at least `PAUSE_RATIO` times its duration.
 """
 
 import json
@@ -39,14 +42,14 @@ QUEUES_MAX: Final = 1000  # the queues that one observation inspects
 QUEUES_NAMED: Final = 100  # the others are summed under `OTHER`
 APPLICATIONS_NAMED: Final = 100
 ROWS_MAX: Final = 2_000_000
-STARVING_LOGGED: Final = 20  # log lines of each kind in one observation; a last one says how many more
+STARVING_LOGGED: Final = 20  # the most tiers that are logged as beginning to starve, and as ceasing to
 NAMES_KEPT: Final = 5  # the names in the summary of each kind of item that needs attention
 DRIFT_QUEUES: Final = 20  # the queues whose counters one observation compares with their tasks
 DRIFT_ROWS: Final = 10_000  # longer queues are compared by `orbit_check` alone
 OTHER: Final = "other"
 _ROW: Final = 1  # the primary key of the only row
 
-LATE: Final = "late_applications"
+LATE: Final = "late_applications"  # the applications whose time-based changes are overdue
 # For each kind of item that needs an operator's attention, the function that finds and summarizes those items.
 ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "unknown_tasks": attention.unknown_tasks,
@@ -76,7 +79,10 @@ class ApplicationLoad:
 
 @dataclass(frozen=True, slots=True)
 class Drift:
-    """By how much the counters of a queue differ from its tasks, or those of an application from its queues'."""
+    """By how much the counters of a queue or an application are wrong.
+
+    A queue's counters are compared with its tasks. An application's are compared with the sum of its queues' counters.
+    """
 
     queue_id: str  # In `Observation.application_drifts`, this is an application's ID.
     unfinished: int
@@ -141,40 +147,46 @@ def _parsed(text: str) -> Observation:
     parts = {
         name: tuple(part_class(**fields) for fields in members.get(name, ())) for name, part_class in _PARTS.items()
     }
-    return Observation(**members | parts)
+    return Observation(**(members | parts))
 
 
 def observe_if_due() -> bool:
-    """Takes an observation if it is due and no other node has begun one; True if ours was stored."""
+    """Takes an observation if it is due and no other node has begun one. Returns whether it stored one.
 
-    def reschedule(tx: Tx, due_at: datetime, seconds: float, **columns: Any) -> datetime | None:
-        """Moves the row's `due_at` to `seconds` from now and returns it, or None if it is no longer `due_at`."""
-        then = to_datetime(tx.now_us + int(seconds * US_PER_SECOND))
-        ours = models.Observation.objects.filter(pk=_ROW, due_at=due_at)
-        return then if ours.update(due_at=then, **columns) else None
-
-    def begin(tx: Tx) -> tuple[datetime | None, str | None]:
-        """Returns the end of this server's lease on the observation, or None, and the previous one's JSON."""
-        row, _ = models.Observation.objects.get_or_create(pk=_ROW, defaults={"due_at": to_datetime(0)})
-        is_due = from_datetime(row.due_at) <= tx.now_us
-        if not is_due:
-            return None, row.data
-        return reschedule(tx, row.due_at, LEASE_SECONDS), row.data
-
-    lease_until, stored = run_transaction(begin)
+    The row's `due_at` also serves as a lease. A node moves it ahead when it begins, so that the others find nothing
+    due. It stores its result only if `due_at` is unchanged, because otherwise another node has taken over.
+    """
+    lease_until, stored = run_transaction(_take_lease)
     if lease_until is None:
         return False
     before = _EMPTY if stored is None else _parsed(stored)
     found = _observe(before)
     pause = max(INTERVAL_SECONDS, PAUSE_RATIO * found.seconds)
     data = json.dumps(asdict(found), separators=(",", ":"))
-    if run_transaction(lambda tx: reschedule(tx, lease_until, pause, data=data)) is None:
+    next_due_at = run_transaction(lambda tx: _reschedule(tx, lease_until, pause, data=data))
+    if next_due_at is None:
         return False
     _log_starvation(_not_among(found.starving, before.starving), began=True)
     _log_starvation(_not_among(before.starving, found.starving), began=False)
     _log_lateness(before, found)
     _log_new_drifts(before, found)
     return True
+
+
+def _take_lease(tx: Tx) -> tuple[datetime | None, str | None]:
+    """Returns the end of this node's lease, or None if it got none, and the JSON of the previous observation."""
+    row, _ = models.Observation.objects.get_or_create(pk=_ROW, defaults={"due_at": to_datetime(0)})
+    is_due = from_datetime(row.due_at) <= tx.now_us
+    if not is_due:
+        return None, row.data
+    return _reschedule(tx, row.due_at, LEASE_SECONDS), row.data
+
+
+def _reschedule(tx: Tx, expected_due_at: datetime, seconds: float, **columns: Any) -> datetime | None:
+    """Moves `due_at` to `seconds` from now, and returns the new time. Returns None if another node has moved it."""
+    new_due_at = to_datetime(tx.now_us + int(seconds * US_PER_SECOND))
+    unchanged = models.Observation.objects.filter(pk=_ROW, due_at=expected_due_at)
+    return new_due_at if unchanged.update(due_at=new_due_at, **columns) else None
 
 
 def _log_new_drifts(before: Observation, now: Observation) -> None:
@@ -185,6 +197,7 @@ def _log_new_drifts(before: Observation, now: Observation) -> None:
 
 
 def _not_among(tiers: Iterable[Tier], others: Iterable[Tier]) -> list[Tier]:
+    """Returns the `tiers` for whose queue and priority `others` has no tier."""
     known = {(tier.queue_id, tier.priority) for tier in others}
     return [tier for tier in tiers if (tier.queue_id, tier.priority) not in known]
 
@@ -242,7 +255,10 @@ def _observe(before: Observation) -> Observation:
 
 
 def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
-    """The queues to inspect, longest first, and the ids of those that get series of their own."""
+    """Returns the queues to inspect, longest first, and the IDs of the named ones among them.
+
+    The named queues are chosen first. Up to `QUEUES_MAX`, the other queues with tasks follow, and then the empty ones.
+    """
     existing = Queue.objects.filter(deleted_at=None)
     named = attention.loads_of(_round_robin(existing)[: min(QUEUES_NAMED, QUEUES_MAX)])
     named_ids = {load.queue_id for load in named}
@@ -274,7 +290,9 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
 
 def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
     """The tiers, and for each queue that was too long to be counted to its end, how many tasks were left out."""
-    rows_left, found, uncounted = ROWS_MAX, [], {}
+    rows_left = ROWS_MAX
+    found: list[Tier] = []
+    uncounted: dict[str, int] = {}
     # `queues` is sorted longest first. The short ones are counted first, so that a long one cannot use up `ROWS_MAX`.
     for queue in reversed(queues):
         if not queue.unfinished:
@@ -290,10 +308,13 @@ def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, i
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
     """Returns the queues with their counts of tasks that are not due. Like `_tiers`, it counts short queues first."""
-    left, found = ROWS_MAX, []
+    rows_left = ROWS_MAX
+    found = []
     for queue in reversed(queues):
-        delayed, backing_off = statistics.scheduled(tx, queue.queue_id, rows_max=left) if queue.unfinished else (0, 0)
-        left = max(1, left - delayed - backing_off)
+        delayed = backing_off = 0
+        if queue.unfinished:
+            delayed, backing_off = statistics.scheduled(tx, queue.queue_id, rows_max=rows_left)
+        rows_left = max(1, rows_left - delayed - backing_off)
         found.append(replace(queue, delayed=delayed, backing_off=backing_off))
     return found[::-1]
 
@@ -359,7 +380,8 @@ def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
         if found := checks.drift_of(tx, "queue", queue_id):
             off = {column: abs(stored - found.counted[column]) for column, stored in found.stored.items()}
             drifts.append(Drift(queue_id, **off))
-    return tuple(drifts), queue_ids[-1] if len(queue_ids) == DRIFT_QUEUES else ""
+    drift_after = queue_ids[-1] if len(queue_ids) == DRIFT_QUEUES else ""
+    return tuple(drifts), drift_after
 
 
 def _application_drifts() -> tuple[Drift, ...]:

@@ -48,17 +48,20 @@ def attempts() -> Iterator[Finding]:
 
 
 def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
-    _, state, starts, token, attempt_id, *_ = rows[0]
+    """Describes what is wrong with the attempts of one task. Every row repeats the task's own columns."""
+    task = rows[0]
     attempt_rows = [row for row in rows if row.attempt_id is not None]
     numbers = [row.number for row in attempt_rows]
-    if numbers != list(range(1, starts + 1)):
-        yield f"was started {starts} times, but its attempt numbers are {numbers}"
+    if numbers != list(range(1, task.starts + 1)):
+        yield f"was started {task.starts} times, but its attempt numbers are {numbers}"
     tokens = [row.token for row in attempt_rows]
-    if tokens != sorted(set(tokens)) or any(attempt_token > token for attempt_token in tokens):
-        yield f"has the fencing token {token}, but its attempts have {tokens}"
+    tokens_increase = tokens == sorted(set(tokens))
+    if not tokens_increase or any(token > task.task_token for token in tokens):
+        yield f"has the fencing token {task.task_token}, but its attempts have {tokens}"
     live = [row.attempt_id for row in attempt_rows if row.state == AttemptState.RUNNING]
-    if live != ([attempt_id] if state == TaskState.RUNNING else []):
-        yield f"is {state} with attempt {attempt_id}, but its live attempts are {live}"
+    expected_live = [task.current_attempt_id] if task.task_state == TaskState.RUNNING else []
+    if live != expected_live:
+        yield f"is {task.task_state} with attempt {task.current_attempt_id}, but its live attempts are {live}"
 
 
 def leases() -> Iterator[Finding]:
@@ -73,12 +76,12 @@ def leases() -> Iterator[Finding]:
         " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.attempt_id = t.attempt_id AND a.task_id <> t.task_id)"
         f" FROM orbit_task t WHERE task_id > %s AND task_id <= %s AND state = '{TaskState.RUNNING.value}'"
     )
-    for task_id, lease_until, deadline_at, timeout_at, attempt_id, sequence_key, shared in rows:
+    for task_id, lease_until, deadline_at, timeout_at, attempt_id, sequence_key, is_of_other_task in rows:
         for limit, what in ((deadline_at, "deadline"), (timeout_at, "attempt time-out")):
             if sequence_key is None and limit is not None and lease_until > limit + grace:
                 beyond = (lease_until - limit) // US_PER_MS
                 yield Finding("leases", f"task {task_id}", f"its lease ends {beyond} ms after its {what}")
-        if shared:
+        if is_of_other_task:
             yield Finding("leases", f"task {task_id}", f"its attempt {attempt_id} belongs to another task")
 
 
@@ -129,7 +132,10 @@ def debounce() -> Iterator[Finding]:
 
 
 def revisions() -> Iterator[Finding]:
-    """Revisions of a task have one event each and no gap, for every task whose events are all still kept."""
+    """Checks that a task at revision N has exactly one event for each revision from 1 to N.
+
+    It skips the tasks that are so old that retention may have deleted some of their events.
+    """
     oldest = cutoff_of(settings.ORBIT.retain_events_days)
     rows = walk(
         "SELECT t.task_id, t.revision, COUNT(e.event_id), COUNT(DISTINCT e.revision), MIN(e.revision),"
@@ -149,7 +155,7 @@ def revisions() -> Iterator[Finding]:
 
 
 def receipts() -> Iterator[Finding]:
-    """Every receipt has its task, with its first event and its audit entry, or is older than retention."""
+    """Checks that each receipt has its task, ACCEPTED event and audit entry, unless retention may have deleted them."""
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
     audit_from = submissions_audited_from()  # Retention may have deleted the entries of earlier submissions.
@@ -164,13 +170,13 @@ def receipts() -> Iterator[Finding]:
         table="orbit_idempotency_record",
         key="record_id",
     )
-    for key, created_at, task_id, stored_task_id, fits, has_event, has_entry, deleted_until in rows:
+    for key, created_at, task_id, stored_task_id, is_same_queue, has_event, has_entry, deleted_until in rows:
         if stored_task_id is None:
             # Retention may delete succeeded tasks earlier than others. `deleted_until` is the newest ID deleted early.
             may_be_pruned = created_at <= tasks_from or task_id <= (deleted_until or "")
             missing = [] if may_be_pruned else ["its task"]
         else:
-            missing = [] if fits else ["a task of its namespace and queue"]
+            missing = [] if is_same_queue else ["a task of its namespace and queue"]
             if not has_event and created_at > events_from:
                 missing.append("the event ACCEPTED")
             if not has_entry and created_at > audit_from:
@@ -180,10 +186,11 @@ def receipts() -> Iterator[Finding]:
 
 
 def lanes() -> Iterator[Finding]:
-    """Checks that only the first waiting tasks of a key are claimable, one for each free permit.
+    """Checks that only the first waiting tasks of a resource key are claimable, one for each free permit.
 
     A free permit without a claimable task is an error, unless a recheck is scheduled. A claimable task without a permit
-    is harmless: the claim detects it when it locks the key, and holds the task back.
+    is harmless: the claim detects it when it locks the key, and holds the task back. A key's tasks are checked
+    separately for each queue and handler.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
@@ -196,8 +203,8 @@ def lanes() -> Iterator[Finding]:
         " WHERE k.resource_ref > %s AND k.resource_ref <= %s"
         " GROUP BY k.resource_ref, n.resource_limit, k.held, k.recheck_at, t.queue_id, t.handler_ref"
     )
-    for ref, queue_id, handler_ref, left, recheck_at, claimable, blocked, claimable_with_fairness_key in groups:
-        free = max(0, left)
+    for ref, queue_id, handler_ref, permits, recheck_at, claimable, blocked, claimable_with_fairness_key in groups:
+        free = max(0, permits)  # The limit may have been lowered below the number of holders.
         name = f"resource key {ref}, queue {queue_id}, handler {handler_ref}"
         if blocked and claimable < free and recheck_at is None:
             text = f"{free} permits are free and {blocked} tasks wait, but only {claimable} can be claimed"
@@ -210,8 +217,10 @@ def lanes() -> Iterator[Finding]:
             yield Finding(
                 "lanes", name, f"{claimable} tasks are claimable, but only {free} permits are free", is_note=True
             )
-        if claimable and blocked and recheck_at is None and (fault := _order_fault(ref, queue_id, handler_ref)):
-            yield Finding("lanes", name, fault)
+        if claimable and blocked and recheck_at is None:
+            fault = _order_fault(ref, queue_id, handler_ref)
+            if fault is not None:
+                yield Finding("lanes", name, fault)
 
 
 class _Waiter(NamedTuple):
@@ -228,16 +237,19 @@ class _Waiter(NamedTuple):
 
 
 def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
-    """Describes the fault if a blocked task of the key comes before a claimable one. One statement reads both."""
-    arm = (
+    """Describes the fault if a blocked task of the key comes before a claimable one.
+
+    It compares the last claimable task with the first blocked one. One statement reads both, from one snapshot.
+    """
+    select = (
         "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"
         " JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref WHERE t.resource_ref = %s AND t.state = 'READY'"
         " AND t.lane = {lane} AND t.queue_id = %s AND t.handler_ref = %s"
         " ORDER BY t.tier {way}, t.dispatch_at {way}, t.available_at {way}, t.task_id {way} LIMIT 1"
     )
-    arms = [arm.format(lane=Lane.KEYED.value, way="DESC"), arm.format(lane=Lane.HELD.value, way="ASC")]
+    selects = [select.format(lane=Lane.KEYED.value, way="DESC"), select.format(lane=Lane.HELD.value, way="ASC")]
     with reading() as tx:
-        rows = tx.rows(tx.dialect.union_all(arms), [ref, queue_id, handler_ref] * 2)
+        rows = tx.rows(tx.dialect.union_all(selects), [ref, queue_id, handler_ref] * 2)
     if len(rows) < 2:
         return None
     last_open, first_held = sorted(map(_Waiter._make, rows), key=attrgetter("lane"))  # KEYED sorts before HELD.
@@ -247,7 +259,7 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
 
 
 def feed() -> Iterator[Finding]:
-    """Every namespace has a feed head, and no event's position is beyond it."""
+    """Checks each namespace's feed head, the row with the last position assigned. No event may be beyond it."""
     with reading() as tx:
         rows = tx.rows(
             "SELECT n.namespace_id, h.position, (SELECT MAX(e.position) FROM orbit_event e"
@@ -266,6 +278,7 @@ def feed() -> Iterator[Finding]:
 
 
 def register_checks() -> None:
+    """Registers the checks under their names. The command `orbit_check` calls this when it is imported."""
     for check in (attempts, leases, ownership, debounce, revisions, receipts, lanes, feed):
         register(check.__name__, check)
     register("sequences", sequences.check)

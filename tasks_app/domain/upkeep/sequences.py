@@ -1,9 +1,11 @@
-"""Finds the sequences that disagree with their tasks, for `orbit_check`, for retention and during an upgrade.
+"""Finds the sequences that disagree with their tasks, and has them repaired.
 
-A sequence's head is its first task, the only one that may run. A place is the row that gives a task its position. A
-recheck makes a sweep look at the head again, and move on if that has ended.
+Only the first task of a sequence, its head, may run. When the head ends, the next task must become the head. A server
+before 1.9.0 ends a task without doing that, and the sequence is then *outdated*: it would wait for ever.
 
-`walk(sql)` runs a query over a table one range of keys at a time, and fills the two `%s` with the range's bounds.
+`find_outdated` finds such sequences. `request_rechecks` then makes a sweep look at their heads again, and move on if
+they have ended. Maintenance does this every few seconds while an older server runs, and retention does it in each
+round. `check` only reports, for `orbit_check`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,8 +21,10 @@ from tasks_app.domain.upkeep.checks import Finding, walk
 # These imported conditions are about the task `t`:
 # - `KEEPS_PLACE_SQL`: it is unfinished, or it is a dead letter that halts its sequence.
 # - `IS_BEHIND_SQL`: it still waits for an earlier task of its sequence.
-# A server before 1.9.0 ends a task without updating its sequence. The sequence `s` is then *outdated*: its head `t`
-# should have left or still waits, or `halted_at` disagrees with the head's state. One with a pending recheck is not.
+# The sequence `s` with the head `t` is outdated if it has no recheck scheduled, and one of these is true:
+# - The head should have left the sequence.
+# - The head still waits, although no task is before it.
+# - The head has failed and the sequence is not halted, or the reverse.
 _IS_OUTDATED: Final = (
     f"(s.recheck_at IS NULL AND (NOT {KEEPS_PLACE_SQL} OR {IS_BEHIND_SQL}"
     " OR (t.state = 'FAILED') <> (s.halted_at IS NOT NULL)))"
@@ -31,6 +35,12 @@ _PAGE_SEQUENCES: Final = 500
 
 def check() -> Iterator[Finding]:
     """Checks that the right tasks have places, that only heads can run, and that no sequence waits for nothing."""
+    yield from _check_tasks()
+    yield from _check_heads()
+
+
+def _check_tasks() -> Iterator[Finding]:
+    # `walk` runs the query for one range of IDs at a time, and fills the two `%s` with the bounds of the range.
     tasks = walk(
         f"SELECT t.task_id, t.state, {KEEPS_PLACE_SQL} AND NOT {IS_PLACEHOLDER_SQL}, s.head_id,"
         f" {IS_BEHIND_SQL} OR t.state = 'FAILED', s.recheck_at FROM orbit_task t"
@@ -42,11 +52,15 @@ def check() -> Iterator[Finding]:
     for task_id, state, needs_place, head_id, cannot_start, recheck_at in tasks:
         if task_id == head_id and recheck_at is not None:
             continue  # A head can keep its place after it has ended, while its code still runs.
-        if bool(needs_place) != (head_id is not None):
+        has_place = head_id is not None  # The query reaches the sequence only through the task's place.
+        if bool(needs_place) != has_place:
             text = f"is {state}, but has {'no' if needs_place else 'a'} place in its sequence"
             yield Finding("sequences", f"task {task_id}", text)
-        elif head_id not in (None, task_id) and not cannot_start:
+        elif has_place and task_id != head_id and not cannot_start:
             yield Finding("sequences", f"task {task_id}", f"is {state}, and does not wait for the head {head_id}")
+
+
+def _check_heads() -> Iterator[Finding]:
     heads = walk(
         f"SELECT s.sequence_key, s.head_id, t.state, {_IS_OUTDATED}, (SELECT p.task_id FROM orbit_sequence_place p"
         f" WHERE p.sequence_id = s.sequence_id ORDER BY p.position LIMIT 1) FROM orbit_sequence s {_WITH_HEAD}"
@@ -90,6 +104,6 @@ def find_outdated(tx: Tx, after: str, cutoff: int, size: int) -> tuple[list[str]
 
 
 def request_rechecks(tx: Tx, sequence_ids: Sequence[str], cutoff: int) -> int:
-    """Leaves the sequences to a recheck, which deletes the places of ended tasks."""
+    """Schedules a recheck of the sequences, which deletes the places of ended tasks. Returns their number."""
     changes = [{"recheck_at": tx.now_us}] * len(sequence_ids)
     return tx.execute(*tx.dialect.update_by_id("orbit_sequence", "sequence_id", sequence_ids, changes))

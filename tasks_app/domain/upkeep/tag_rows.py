@@ -49,7 +49,7 @@ class TagRowUpkeep:
 
 
 def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, bool]]:
-    """Returns the keys of the next rows, and whether each is outdated."""
+    """Returns the next rows without a final state, each as (namespace ID, tag, task ID, is outdated)."""
     has_ended = "(SELECT t.finished_at FROM orbit_task t WHERE t.task_id = g.task_id) IS NOT NULL"
     select = (
         f"SELECT {', '.join(_KEY)}, g.handler_ref = {UNKNOWN_HANDLER} OR {has_ended}"
@@ -58,11 +58,13 @@ def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, boo
     rows: list[tuple[str, str, str, bool]] = []
     # MariaDB cannot seek with `(a, b, c) > (x, y, z)`, so three queries continue after `after`: one for the later tasks
     # of its tag, one for the later tags of its namespace, and one for the later namespaces.
+    # Each query fixes the first `equal` columns of `_KEY`, and requires the next column to be greater.
     equal_column_counts = list(reversed(range(len(_KEY)))) if after else [0]
     for equal in equal_column_counts:
         where = "".join(f" AND {column} = %s" for column in _KEY[:equal]) + f" AND {_KEY[equal]} > %s"
         sql = f"{select}{where} ORDER BY {', '.join(_KEY[equal:])} LIMIT {BATCH_ROWS - len(rows)}"
-        rows += tx.rows(sql, after[: equal + 1] or [""])  # "" is below every namespace ID.
+        values = after[: equal + 1] if after else [""]  # "" is below every namespace ID.
+        rows += tx.rows(sql, values)
     return rows
 
 

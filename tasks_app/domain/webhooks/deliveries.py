@@ -1,14 +1,15 @@
 """Delivers task outcomes to webhooks: signed, at least once, and in the order of the namespace's event feed.
 
-Each webhook has its own position in the feed (docs/internals/decisions/event-feed.md), so the transaction that ends a
-task writes nothing for webhooks. `next_at` is both the time of the next attempt and a lease: the delivering node keeps
-it in the future, and stops if it finds a value that it did not write. If a node dies before recording a delivery, any
-node sends it again after `LEASE_SECONDS`.
+The feed numbers a namespace's events (docs/internals/decisions/event-feed.md), and each webhook stores the position
+that it has reached. So the transaction that ends a task writes nothing for webhooks. Instead, a maintenance loop calls
+`Deliveries.step`. It finds the webhooks with new events (`due`), and runs `deliver` for each in a thread. `deliver`
+sends one HTTP request for each event, and stores the new position after each.
+
+Only one node may deliver to a webhook at a time, so the column `next_at` is both the time of the next attempt and a
+lease. The delivering node keeps it in the future, and stops if it finds a value that it did not write. If a node dies
+before recording a request, any node sends it again after `LEASE_SECONDS`.
 
 Headers and signatures follow Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
-
-An event gets its position some time after its commit, when a reader of the feed asks for it. The feed's head is the
-last position that was assigned. A delivery here is one HTTP request, not the row of a Celery message.
 """
 
 import base64
@@ -124,7 +125,11 @@ class Due:
 
 
 def due() -> list[Due]:
-    """Webhooks that are due and whose feed has new events, with or without a position yet."""
+    """Returns the webhooks whose `next_at` has passed, and whose feed has new events.
+
+    An event gets its position only when somebody reads the feed. So there are two kinds of new events: those between
+    the webhook's position and the feed's head, which is the last position assigned, and those without a position.
+    """
     with reading() as tx:
         index = tx.dialect.force_unique_index("event_position_unique")
         rows = tx.rows(
@@ -170,7 +175,10 @@ def deliver(due_hook: Due) -> None:
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
-    """The webhook's columns after a delivery. A failed one is retried with back-off, or after `Retry-After`."""
+    """Returns the keywords for `_store` after a delivery of the event at `position`.
+
+    After a failure they include `wait_ms`, the time until the retry: a back-off, or `Retry-After` if that is longer.
+    """
     stored = asdict(delivery)
     del stored["retry_after_ms"]  # during a rolling upgrade, older nodes cannot read an entry with unknown members
     recent = json.dumps([stored, *json.loads(hook.recent)][:RECENT_MAX])
@@ -207,17 +215,17 @@ def _store(webhook_id: str, lease_until: int, *, wait_ms: int = LEASE_SECONDS * 
 
 
 def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, Any]]]:
-    """Yields (position, event, data) for each event to send, and (position, None, {}) at the end of each page."""
+    """Yields (position, event, message data) for each event to send.
+
+    At the end of each page it yields (position, None, {}). The caller stores that position too, so that the webhook
+    moves past the events that it does not want.
+    """
     position, is_last = hook.position, False
     principal = operator_of(hook.namespace_id)  # It may read the events of every queue.
     while not is_last:
         page = read_feed(principal, after=position, limit=PAGE_EVENTS, since=instants.from_datetime(hook.since))
         wanted = [event for event in page.events if _is_wanted(hook, event)]
-        # A message never holds a task's payload, its result or the text of an error.
-        tasks = with_ids(Task, {event.task_id for event in wanted})
-        rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
-        names = ("queue", "handler", "attempts", "error_code")
-        facts = {task_id: dict(zip(names, values, strict=True)) for task_id, *values in rows}
+        facts = _facts_by_task(wanted)
         for event in wanted:
             data = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
             about_task = facts.get(event.task_id, {}) | _facts_when_unknown(event)
@@ -225,6 +233,14 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
             yield event.position or 0, event, data | owner_names(hook) | about_task
         position, is_last = page.next_position, not page.events
         yield position, None, {}
+
+
+def _facts_by_task(events: list[Event]) -> dict[str, dict[str, Any]]:
+    """Returns what the messages say about the events' tasks. That never includes a payload, result or error message."""
+    tasks = with_ids(Task, {event.task_id for event in events})
+    rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
+    names = ("queue", "handler", "attempts", "error_code")
+    return {task_id: dict(zip(names, values, strict=True)) for task_id, *values in rows}
 
 
 def _facts_when_unknown(event: Event) -> dict[str, Any]:

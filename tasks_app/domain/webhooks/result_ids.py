@@ -15,9 +15,8 @@ _DJANGO_CALL: Final = {"args", "kwargs", "priority"}  # the members that the pay
 def result_id_of(task_id: str) -> str | None:
     """Returns the ID that the caller got, or None if retention or erasure has removed every record of it.
 
-    A replay has the ID of its original.
-
-    The payload comes first, because a replay keeps it after retention has deleted the original.
+    A replay has the ID of its original, so this follows the replays back. It looks in each task's payload first,
+    because a replay's copy of the payload is still there after retention has deleted the original.
     """
     while task := Task.objects.select_related("handler").defer("result", "error").filter(pk=task_id).first():
         if found := _in_payload(task):
@@ -40,7 +39,7 @@ def _in_payload(task: Task) -> str | None:
     # A Django task's payload may also have `id`, its reference, and `typed`, which lists its converted arguments.
     if not isinstance(payload, dict) or payload.keys() - {"id", "typed"} != _DJANGO_CALL:
         return None
-    if "id" not in payload:  # The call bypassed the outbox.
+    if "id" not in payload:  # The call bypassed the outbox, so its caller got the ID of the original task.
         return None if task.replayed_from else task.task_id
     return payload["id"] if isinstance(payload["id"], str) and is_id(payload["id"]) else None
 

@@ -5,6 +5,7 @@ A finding is either a fault or a note, which is harmless. Only a wrong counter (
 
 import json
 import time
+from collections.abc import Sequence
 from typing import Any, Final
 
 from django.core.management.base import CommandError, CommandParser
@@ -42,28 +43,20 @@ class Command(ServerCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         began = time.monotonic()
-        found: dict[str, list[Finding]] = {}
-        repaired: list[Finding] = []
         # `long_statements` raises the database's timeouts, because the checks read whole tables.
         with arguments.as_command_errors(), backend_of(connection).long_statements():
-            for name in options["only"] or checks.names():
-                found[name] = list(checks.run_check(name))
-                if not options["json"]:
-                    self._print(name, found[name])
-            findings = [finding for of_check in found.values() for finding in of_check]
-            if options["repair"]:
-                for finding in findings:
-                    if finding.drift and checks.repair(finding.drift, actor=ACTOR):
-                        repaired.append(finding)
+            by_check = self._run_checks(options["only"] or checks.names(), prints_each=not options["json"])
+            findings = [finding for of_check in by_check.values() for finding in of_check]
+            repaired = _repair(findings) if options["repair"] else []
             unrepaired = [finding for finding in findings if not finding.is_note and finding not in repaired]
-            notes, seconds = sum(finding.is_note for finding in findings), time.monotonic() - began
+            notes = sum(finding.is_note for finding in findings)
+            seconds = time.monotonic() - began
             if not options["only"]:  # Only a run of all checks is recorded in the audit log.
                 checks.record_run(
                     faults=len(unrepaired), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR
                 )
         if options["json"]:
-            shown = {name: [_serialize(finding, repaired) for finding in of_check] for name, of_check in found.items()}
-            self.stdout.write(json.dumps(shown, indent=2))
+            self._print_json(by_check, repaired)
         else:
             for finding in repaired:
                 self.stdout.write(f"repaired: {finding.object_id}")
@@ -73,6 +66,19 @@ class Command(ServerCommand):
         if not options["json"]:
             self.stdout.write(f"everything holds ({seconds:.1f} s)")
 
+    def _run_checks(self, names: Sequence[str], *, prints_each: bool) -> dict[str, list[Finding]]:
+        """Returns the findings of each check. With `prints_each`, it prints them as soon as the check has ended."""
+        by_check: dict[str, list[Finding]] = {}
+        for name in names:
+            by_check[name] = list(checks.run_check(name))
+            if prints_each:
+                self._print(name, by_check[name])
+        return by_check
+
+    def _print_json(self, by_check: dict[str, list[Finding]], repaired: list[Finding]) -> None:
+        shown = {name: [_serialize(finding, repaired) for finding in findings] for name, findings in by_check.items()}
+        self.stdout.write(json.dumps(shown, indent=2))
+
     def _print(self, name: str, findings: list[Finding]) -> None:
         faults = sum(not finding.is_note for finding in findings)
         verdict = f"{faults} faults" if faults else "OK"
@@ -81,6 +87,15 @@ class Command(ServerCommand):
             self.stdout.write(f"  {'note: ' if finding.is_note else ''}{finding.object_id}: {finding.text}")
         if len(findings) > SHOWN_MAX:
             self.stdout.write(f"  … and {len(findings) - SHOWN_MAX} more")
+
+
+def _repair(findings: list[Finding]) -> list[Finding]:
+    """Repairs the wrong counters, and returns the findings that it repaired."""
+    repaired = []
+    for finding in findings:
+        if finding.drift and checks.repair(finding.drift, actor=ACTOR):
+            repaired.append(finding)
+    return repaired
 
 
 def _serialize(finding: Finding, repaired: list[Finding]) -> dict[str, Any]:

@@ -1,7 +1,12 @@
 """Deletes the records of generated idempotency keys early, once their succeeded tasks have been deleted.
 
-The SDK generates a key if the caller gives none, so no caller can use it again. But a relay may send an outbox entry
-again weeks later, so the key of an entry stays until the relay calls `release`.
+Succeeded tasks are deleted *early*: after `ORBIT_RETAIN_SUCCEEDED`, which is usually shorter than the period of other
+tasks. An idempotency record normally stays much longer, in case the caller repeats its key. But if the caller gave no
+key, the SDK generated one, and no later call will use it. Its record can go with the task:
+
+- A *direct* key came straight to Orbit, without an outbox. Retention finds its record with `find_generated_keys`.
+- An *outbox* key belongs to an entry, which a relay may send again weeks later. So its record stays until the relay
+  calls `release`, which it does only for entries that it has finished sending.
 """
 
 from collections.abc import Collection, Sequence
@@ -25,7 +30,7 @@ GENERATED_KEYS: Final = "generated keys"  # the name of their kind in retention
 
 
 def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the records of the generated keys that came from no outbox, if their tasks were deleted early."""
+    """Finds the records of direct keys whose tasks were deleted early."""
     days = short_history.generated_key_days()
     if days is None:
         return Found([], continue_after=None)
@@ -40,10 +45,11 @@ def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def release(principal: Principal, keys: Sequence[str]) -> Release:
-    """Tells a relay which of its sent entries it may delete: those of `keys` whose tasks were deleted early.
+    """Tells a relay which of its sent entries it may delete. `keys` are the idempotency keys of those entries.
 
-    The records of the generated keys among them are deleted now. A key without a record is not returned: a restore may
-    have lost its task, and `orbit_recover` then needs the entry.
+    A key is returned if its task was deleted early. If the SDK generated the key, its record is deleted now.
+
+    A key without a record is not returned: a restore may have lost its task, and `orbit_recover` then needs the entry.
     """
     days = short_history.succeeded_days()
     if days is None or not keys:

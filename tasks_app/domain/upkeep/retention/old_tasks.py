@@ -42,7 +42,7 @@ def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     needed = _with_existing_replay(tasks) | _halting_a_sequence(tasks)
     expired = [task for task in tasks if _has_expired(task, now_us) and task.task_id not in needed]
     task_ids = _first_within_attempt_limit(expired)
-    if len(task_ids) < len(expired):
+    if len(task_ids) < len(expired):  # The next batch must find the rest again.
         continue_after = task_ids[-1]
     return Found(_not_needed_by_parents(task_ids, now_us), continue_after)
 
@@ -55,8 +55,8 @@ def _has_expired(task: _OldTask, now_us: int) -> bool:
 def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
     """Returns the IDs of the tasks whose replay has not been deleted yet.
 
-    A replay may need its original's completion record. A project deletes the records that are older than all of Orbit's
-    tasks, so keeping the original also keeps its record.
+    The replay of an atomic task may need the completion record that the original wrote in the project's database. A
+    project deletes only the records that are older than Orbit's oldest task. So keeping the original keeps its record.
     """
     replay_ids = [task.replayed_as for task in tasks if task.replayed_as is not None]
     if not replay_ids:
@@ -74,7 +74,10 @@ def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
 
 
 def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
-    """Returns the IDs of as many tasks as one statement may delete the attempts of, but at least of the first task."""
+    """Returns the IDs of the first tasks that together have at most `ROWS_MAX` attempts, and always at least one ID.
+
+    One statement deletes the attempts of all these tasks, and it must stay short.
+    """
     task_ids: list[str] = []
     attempts = 0
     for task in tasks:
@@ -95,9 +98,9 @@ def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
 
 
 def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the tasks that show that retention is behind.
+    """Finds the tasks that should have been deleted by now, for `overdue.is_behind`.
 
-    A replayed task does not show that, because the replay that kept it may have been deleted only just now.
+    It leaves out the replayed tasks. Such a task had to stay until its replay was deleted, perhaps only just now.
     """
     found = find_tasks(tx, after, cutoff, size)
     never_replayed = with_ids(Task, found.expired_ids).filter(replayed_as=None)

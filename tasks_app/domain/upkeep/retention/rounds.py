@@ -1,6 +1,7 @@
 """Runs retention in rounds. A round deletes the expired rows of every kind, and skips what earlier rounds have read.
 
-`progress.py` explains when the skipped rows are revisited.
+Some of the skipped rows had to stay, such as an unfinished task, and may expire later. So twice a day a round is a
+*revisit*, which goes back to read them again. `progress.py` stores the positions.
 """
 
 import time
@@ -69,11 +70,15 @@ def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator
 
 
 def _continue_last_round(kind: Kind, progress: Progress, *, dry_run: bool) -> Iterator[Batch]:
-    """Yields the batches that follow the kind's positions in `progress`, and advances those."""
+    """Yields the batches from where the last round ended, and advances the kind's two positions in `progress`.
+
+    `continue_after` is where the next round starts, so it advances with every batch. `revisit_after` is where the next
+    revisit starts, so it must stop before the first *waiting* row: a row that had to stay, but may expire later.
+    """
     cutoff = cutoff_of(kind.days())
     revisit_after = progress.revisit_after.get(kind.name, kind.start_after)
     start_after = max(revisit_after, progress.continue_after.get(kind.name, kind.start_after))
-    # `revisit_after` must never pass a row that may still expire, and any of the rows that this round skips may.
+    # If this round starts beyond `revisit_after`, there may be waiting rows between the two.
     has_passed_waiting_rows = start_after != revisit_after
     for batch in run(replace(kind, start_after=start_after), cutoff=cutoff, dry_run=dry_run):
         has_passed_waiting_rows = has_passed_waiting_rows or batch.needs_revisit

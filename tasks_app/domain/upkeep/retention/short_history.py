@@ -35,7 +35,8 @@ def is_configured(*setting_names: str) -> bool:
 def deleted_until() -> str:
     """Returns the highest ID of a succeeded task that was deleted early, or whose generated key was.
 
-    Up to this ID, recovery does not take a missing task for a lost one, even if the period has changed since.
+    Recovery takes a missing task with a lower or equal ID as deleted, not as lost in a restore. It cannot compute this
+    bound from the period, because the period may have changed since.
     """
     return ShortHistory.objects.values_list("deleted_until", flat=True).first() or ""
 

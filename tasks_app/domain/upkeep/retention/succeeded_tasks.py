@@ -26,7 +26,7 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     days = short_history.succeeded_days()
     if days is None:
         return Found([], continue_after=None)
-    # Tasks that ended even earlier are left to `find_tasks`.
+    # Tasks that are past the general period too are left to `old_tasks.find_tasks`.
     tasks_cutoff = assumed_now(cutoff, days) - settings.ORBIT.retain_tasks_days * US_PER_DAY
     columns = "state, finished_at, parent_task_id"
     rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
@@ -43,9 +43,10 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the succeeded tasks that show that retention is behind.
+    """Finds the succeeded tasks that should have been deleted by now, for `overdue.is_behind`.
 
-    It starts after the newest one that was deleted. Before that lie weeks of failures, which would use up the reads.
+    That caller makes only a few reads, and the table begins with weeks of failed tasks. So this starts after the newest
+    succeeded task that was deleted.
     """
     return find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
@@ -90,7 +91,10 @@ def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> li
 
 
 def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[str]:
-    """Returns the tasks with a child that has not succeeded before the cutoff. A cancel reaches it through them."""
+    """Returns the tasks with a child that has not succeeded before the cutoff.
+
+    Canceling a task with its descendants follows the links from parents to children, so no link may be missing.
+    """
     # `children_sql` joins the links between parents and children, as `c`, with the children, as `t`.
     rows = tx.rows(
         f"SELECT DISTINCT c.parent_id FROM {children_sql(tx)}"

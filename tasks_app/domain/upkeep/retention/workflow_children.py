@@ -30,10 +30,10 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
 
 
 def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
-    """Maps each of the tasks that replays a child to the parent of that child.
+    """Returns the parent's ID for each of the tasks that is a replay of a child task.
 
-    A replay has no `Child` row of its own if the parent had ended, so this uses the row of the task with which
-    its chain of replays began.
+    Suppose that the child C of the parent P failed, and was replayed as C2. If P had ended by then, no `Child` row
+    links C2 to P. So this follows the replays back to C, and uses the row of C.
     """
     first_originals = {}
     # A chain is the task, the task that it replays, the task that that one replays, and so on.

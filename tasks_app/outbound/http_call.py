@@ -101,14 +101,14 @@ def call_once(
     except httpcore2.TimeoutException:
         fault = CallFault.TIMED_OUT
     except httpcore2.ConnectError:
-        fault = CallFault.NOT_ALLOWED if backend.refused else CallFault.NOT_CONNECTED
+        fault = CallFault.NOT_ALLOWED if backend.has_no_allowed_address else CallFault.NOT_CONNECTED
     except httpcore2.NetworkError:
         fault = CallFault.CONNECTION_BROKEN
     except httpcore2.ProtocolError:
         # A connection that closes in the middle of the response is reported as a protocol error too.
-        fault = CallFault.CONNECTION_BROKEN if backend.ended else CallFault.NOT_HTTP
+        fault = CallFault.CONNECTION_BROKEN if backend.is_closed_by_peer else CallFault.NOT_HTTP
     # A timeout before the first write means that the peer has received nothing.
-    if fault is CallFault.TIMED_OUT and not backend.connected:
+    if fault is CallFault.TIMED_OUT and not backend.has_begun_sending:
         fault = CallFault.NOT_CONNECTED
     elapsed_ms = round((time.monotonic() - started) * 1000)
     return CallResult(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, retry_after_ms)
@@ -143,9 +143,9 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
         self._inner = httpcore2.SyncBackend()
         self._deadline = deadline
         self._may_reach = may_reach
-        self.refused = False  # whether `may_reach` refused every address
-        self.connected = False  # whether sending has begun
-        self.ended = False  # whether the peer has closed the connection
+        self.has_no_allowed_address = False  # whether `may_reach` refused every address
+        self.has_begun_sending = False  # whether sending has begun
+        self.is_closed_by_peer = False  # whether the peer has closed the connection
 
     def remaining(self, error: type[httpcore2.TimeoutException]) -> float:
         """Returns the seconds until the deadline. Raises `error` if it has passed."""
@@ -169,7 +169,7 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
         except OSError as error:
             raise httpcore2.ConnectError(str(error)) from error
         addresses = [address for address in addresses if self._may_reach(address)]
-        self.refused = not addresses
+        self.has_no_allowed_address = not addresses
         for position, address in enumerate(addresses, start=1):
             # An address that never answers must leave the others their share of the time.
             share = self.remaining(httpcore2.ConnectTimeout) / (len(addresses) - position + 1)
@@ -191,12 +191,12 @@ class _DeadlineStream(httpcore2.NetworkStream):
 
     def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
         data = self._inner.read(max_bytes, self._backend.remaining(httpcore2.ReadTimeout))
-        self._backend.ended = not data
+        self._backend.is_closed_by_peer = not data
         return data
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
         # Once the first byte is sent, only the peer knows whether the request took effect.
-        self._backend.connected = True
+        self._backend.has_begun_sending = True
         self._inner.write(buffer, self._backend.remaining(httpcore2.WriteTimeout))
 
     def close(self) -> None:

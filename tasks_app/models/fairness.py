@@ -1,11 +1,12 @@
 """Models of fairness keys (docs/internals/decisions/fairness-keys.md).
 
-A task stores its key as text, so a key needs no row. These rows exist only while a key has its own settings or a
-hold, has used part of its start rate, or has tasks that a worker could claim. They are written only while their queue's
-row is locked.
+A task stores its key as text, so a key needs no row. Both tables are written only while the queue's row is locked.
 
-A start rate is a token bucket: each start takes a token, and tokens return over time. A row's lane is 0 for tasks
-without a resource key, and 1 for tasks whose resource key has a free permit.
+A key has a `FairnessKey` row while it has its own settings or a hold, or has used part of its start rate. A start rate
+is a token bucket: each start takes a token, and tokens return over time.
+
+A key has `KeyBacklog` rows while it has tasks that a worker could claim. The lane of such a row is 0 for tasks without
+a resource key, and 1 for tasks whose resource key has a free permit.
 """
 
 from django.db import models

@@ -37,9 +37,9 @@ def computed(sql: str, *, output_field: Field[Any, Any], db_comment: str) -> Gen
     )
 
 
-# Tasks are claimed in the order of `tier` and then of this time. Under the policy AGED, `tier` is 0, so each priority
-# level moves a task 30 s ahead. Under STRICT, `tier` is the negated priority, so `priority + tier` is 0
-# and nothing moves.
+# Tasks are claimed in the order of `tier`, and then of this time. One expression serves both priority policies:
+# - Under AGED, `tier` is 0, so each priority level moves a task 30 s ahead.
+# - Under STRICT, `tier` is the negated priority and decides the order. `priority + tier` is then 0, so nothing moves.
 DISPATCH_AT = f"available_at - (priority + tier) * {AGED_STEP_SECONDS * 1_000_000}"
 
 # When a sweep must next process the row: at the task's deadline, or when its delay, yield or lease ends. One narrow

@@ -58,7 +58,10 @@ class Inquiry(models.Model):
 
     @property
     def conclusive_at(self) -> datetime:
-        """Returns the earliest time at which a reconcile call can begin for its answer NOT_DONE to be trusted."""
+        """Returns the time from which a worker's check is conclusive.
+
+        If a check began earlier, its answer NOT_DONE is not trusted, because the work may still take effect afterwards.
+        """
         if self.kind == InquiryKind.ATOMIC:
             return self.opened_at  # The worker that answers prevents the old attempts from committing.
         # Before this time, the attempt may still be running, or an external call that it made may still arrive.

@@ -44,7 +44,10 @@ def safe_message(error: BaseException) -> str:
 
 
 def without_data(text: str, error: BaseException) -> str:
-    """Replaces the drivers' messages in a text about `error`, such as its traceback. Wrappers repeat them."""
+    """Replaces each driver's message in a text about `error`, such as its traceback, with the part that is safe.
+
+    It searches the whole text, because an exception that wraps a driver's error, such as Django's, repeats the message.
+    """
     # One message may contain another, so the longest is replaced first.
     longest_first = sorted(_with_causes(error), key=lambda cause: len(str(cause)), reverse=True)
     for cause in longest_first:
@@ -59,21 +62,31 @@ def _with_causes(error: BaseException) -> list[BaseException]:
     """Returns `error` and every exception that it reaches through `__cause__` and `__context__`, each once."""
     chain = [error]
     for link in chain:  # The loop also visits what it appends.
-        chain += {link.__cause__ or link, link.__context__ or link}.difference(chain)
+        # A missing cause or context is replaced by `link`, which is in the chain already.
+        reached = {link.__cause__ or link, link.__context__ or link}
+        chain += reached.difference(chain)
     return chain
 
 
 def _safe_part(error: BaseException) -> str:
     """Returns what may be logged of a driver's error: its message, or a note that the message is withheld."""
-    code, diagnostics = code_of(error), getattr(error, "diag", None)
-    # An error without a code comes from the driver itself, and is safe if it is about the connection. SQLite's driver
-    # is excluded, because it also raises OperationalError for a value that it cannot decode, and quotes the value.
-    if not code:
-        class_names = {base.__name__ for base in type(error).__mro__}
-        is_about_connection = "OperationalError" in class_names or "InterfaceError" in class_names
-        return str(error).strip() if is_about_connection and type(error).__module__ != "sqlite3" else WITHHELD
-    if code in _SAFE_NUMBERS or (isinstance(code, str) and code.startswith(_SAFE_PREFIXES)):
-        return str(error if diagnostics is None else diagnostics.message_primary)  # PostgreSQL's details quote data.
+    code = code_of(error)
+    diagnostics = getattr(error, "diag", None)  # Only PostgreSQL's driver has these.
+    if not code:  # The error comes from the driver itself, and not from the server.
+        return str(error).strip() if _is_about_connection(error) else WITHHELD
+    is_safe_code = code in _SAFE_NUMBERS or (isinstance(code, str) and code.startswith(_SAFE_PREFIXES))
+    if is_safe_code:
+        # PostgreSQL's full message adds details, which quote data, so only its first part is logged.
+        return str(error if diagnostics is None else diagnostics.message_primary)
     constraint = getattr(diagnostics, "constraint_name", None)
     of_constraint = f" of {constraint}" if constraint else ""
     return f"error {code}{of_constraint}: {WITHHELD}"
+
+
+def _is_about_connection(error: BaseException) -> bool:
+    """Whether the class of a driver's error shows that the error is about the connection, and so quotes no data."""
+    # SQLite's driver also raises OperationalError for a value that it cannot decode, and quotes the value.
+    if type(error).__module__ == "sqlite3":
+        return False
+    class_names = {base.__name__ for base in type(error).__mro__}
+    return "OperationalError" in class_names or "InterfaceError" in class_names

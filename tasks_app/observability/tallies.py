@@ -20,9 +20,10 @@ RUN_BUCKETS_MS: Final = (
     5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000,
     60_000, 150_000, 300_000, 600_000, 1_500_000, 3_600_000, 10_800_000,
 )  # fmt: skip
-# The counters of a key are one list: an entry per event in `COUNTED`, the histogram of waits, an entry for UNKNOWN,
-# and the histogram of run times. Each histogram has an extra bucket for longer times. `THROUGHPUT_COUNTERS` is the
-# length of the first two parts, and so also the index of UNKNOWN.
+# The counters of one minute, queue and handler are a flat list with four parts:
+#   [one for each event in COUNTED] [the histogram of waits] [one for UNKNOWN] [the histogram of run times]
+# Each histogram has an extra bucket for longer times. The first two parts are stored in the table `Throughput`, and the
+# others in `RunTally`. `THROUGHPUT_COUNTERS` is the length of the first two, and so also the index of UNKNOWN.
 THROUGHPUT_COUNTERS: Final = len(COUNTED) + len(WAIT_BUCKETS_MS) + 1
 _FIRST_RUN_BUCKET: Final = THROUGHPUT_COUNTERS + 1
 COUNTERS_PER_KEY: Final = _FIRST_RUN_BUCKET + len(RUN_BUCKETS_MS) + 1
@@ -53,7 +54,7 @@ def count_in(
     *,
     waited_us: int | None = None,
 ) -> None:
-    """Adds an event to `tallies`. Of an event that has no counter, only the run time is kept."""
+    """Adds an event to `tallies`. An event without a counter, such as CANCELED, may still add a run time."""
     index = _EVENT_INDEXES.get(event)
     if index is None and ran_us is None:
         return

@@ -19,7 +19,7 @@ def start(tracer: Any) -> None:
 
 @contextmanager
 def request(method: str, traceparent: str | None) -> Iterator[Any]:
-    """The span of one request, a child of the caller's if it named one; None while traces are off."""
+    """Yields the span of one API request, or None while traces are off. `traceparent` names the caller's span."""
     if _tracer is None:
         yield None
         return
@@ -50,7 +50,10 @@ def ids_of(span: Any) -> tuple[str, str, str]:
 
 
 def claimed(offers: Iterable[Any], *, began_ns: int, ended_ns: int, session_id: str) -> None:
-    """One span per reserved task that was submitted in a trace, a child of its submit."""
+    """Records a claim's span for each offered task that was submitted in a trace. The dispatcher calls this.
+
+    Each span is a child of the span that submitted its task.
+    """
     if _tracer is None:
         return
     for offer in offers:

@@ -76,17 +76,7 @@ def call_once(
     retry_after_ms = 0
     body = bytearray()
     fault: CallFault | None = None
-    headers = [
-        ("User-Agent", USER_AGENT),
-        ("Accept", "application/json"),
-        ("Accept-Encoding", "identity"),
-        ("Connection", "close"),
-    ]
-    if token is not None:
-        headers.append(("Authorization", f"Bearer {token}"))
-    if content is not None:
-        headers.append(("Content-Type", "application/json"))
-    headers += (more_headers or {}).items()
+    headers = _request_headers(token, more_headers, has_content=content is not None)
     try:
         pool = httpcore2.ConnectionPool(
             ssl_context=_ssl_context(), max_connections=1, max_keepalive_connections=0, network_backend=backend
@@ -114,6 +104,23 @@ def call_once(
     return CallResult(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, retry_after_ms)
 
 
+def _request_headers(
+    token: str | None, more_headers: Mapping[str, str] | None, *, has_content: bool
+) -> list[tuple[str, str]]:
+    headers = [
+        ("User-Agent", USER_AGENT),
+        ("Accept", "application/json"),
+        ("Accept-Encoding", "identity"),
+        ("Connection", "close"),
+    ]
+    if token is not None:
+        headers.append(("Authorization", f"Bearer {token}"))
+    if has_content:
+        headers.append(("Content-Type", "application/json"))
+    headers += (more_headers or {}).items()
+    return headers
+
+
 def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:
     """The delay that `Retry-After` asks for, up to `RETRY_AFTER_SECONDS_MAX`. 0 if it is missing, invalid or past."""
     values = {name.lower(): value.decode("latin-1").strip() for name, value in headers}
@@ -137,15 +144,18 @@ def _timestamp(http_date: str) -> float | None:
 
 
 class _DeadlineBackend(httpcore2.NetworkBackend):
-    """Opens the connection of one call within its deadline, and records how far the call got."""
+    """Opens the connection of one call within its deadline, and records how far the call got.
+
+    The connection pool calls `connect_tcp`, and then uses the stream that it returns. Both ignore the pool's `timeout`.
+    """
 
     def __init__(self, deadline: float, may_reach: Callable[[str], bool]) -> None:
         self._inner = httpcore2.SyncBackend()
         self._deadline = deadline
         self._may_reach = may_reach
-        self.has_no_allowed_address = False  # whether `may_reach` refused every address
-        self.has_begun_sending = False  # whether sending has begun
-        self.is_closed_by_peer = False  # whether the peer has closed the connection
+        self.has_no_allowed_address = False
+        self.has_begun_sending = False
+        self.is_closed_by_peer = False
 
     def remaining(self, error: type[httpcore2.TimeoutException]) -> float:
         """Returns the seconds until the deadline. Raises `error` if it has passed."""

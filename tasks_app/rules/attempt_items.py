@@ -1,7 +1,12 @@
 """Data classes for work on attempts: the claimant, the items of a worker's messages, and their results.
 
-One object passes through all layers. The protocol parses an item, the connection adds the fields that the worker does
-not send, the domain (`domain/tasks/attempts/attempts.py`) returns a `Result`, and the protocol serializes it.
+A worker's message lists items, each about one attempt: a start, a release, a renewal, a step or a finish. Each item is
+one object that passes through all layers:
+
+1. The protocol (`workers_app/protocol/client_messages.py`) parses it.
+2. The connection (`workers_app/connections/attempt_messages.py`) adds the fields that the worker does not send.
+3. The domain (`domain/tasks/attempts/attempts.py`) applies it in a transaction, and returns a `Result`.
+4. The protocol serializes that result for the worker.
 """
 
 import hashlib
@@ -16,7 +21,7 @@ from tasks_app.rules.endings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
 UNKNOWN_TASK: Final = ""  # the `task_id` until the connection fills it in; unrelated to the state UNKNOWN
-NO_TOKEN: Final = 0  # the `fencing_token` of an item whose attempt id or token Orbit cannot have issued
+NO_TOKEN: Final = 0  # the `fencing_token` that the parser gives an item with a malformed attempt ID or token
 
 
 class Answer(Enum):
@@ -38,8 +43,10 @@ class Answer(Enum):
     LOCKED = "LOCKED"  # Another transaction has locked the task. The server retries, and never sends this answer.
 
 
+# The protocol sends these answers to a start as the status REFUSED, with the answer as the code.
 START_REFUSALS: Final = (Answer.LEASE_LOST, Answer.CANCELED, Answer.EXPIRED, Answer.QUEUE_PAUSED, Answer.LIMITED)
-FREES_SLOT: Final = (Answer.COMMITTED, Answer.ALREADY, Answer.LOST)  # answers to a finish
+# After one of these answers to a finish, the attempt is over, so another task may start in its slot.
+FREES_SLOT: Final = (Answer.COMMITTED, Answer.ALREADY, Answer.LOST)
 
 
 @dataclass(slots=True)
@@ -136,7 +143,7 @@ class RenewItem(Item):
 
     percent: int | None = None
     message: str | None = None
-    with_event: bool = True  # False: the progress is stored without an event
+    with_event: bool = True  # False while the application floods the server: its progress then gets no event
     progress_fault: str | None = None  # why the progress was dropped; the lease is renewed all the same
 
 
@@ -213,11 +220,12 @@ class FinishItem(Item):
     wait: Wait | None = None  # The outcome WAITING has either this or `snooze`.
     next: AttemptRef | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
-    connection_id: str = ""  # the connection that has a free slot afterwards
-    # The task asked for a retry, which the mode ON_REQUEST requires. This is not in the digest, because a worker omits
-    # it if it resends the report to an old server.
+    connection_id: str = ""  # the connection whose slot this frees; a claim in the same transaction may refill it
+    # Whether the task asked for a retry. Under the mode ON_REQUEST, it gets one only then. This is not in the digest,
+    # because a worker omits it if it resends the report to an old server.
     retry_requested: bool = False
-    successor_queue_id: str = ""  # where the next task of its sequence probably waits
+    # If the task is in a sequence, its queue. The finish may make the next task ready, so a claim should look there.
+    successor_queue_id: str = ""
     postponed: bool = False  # The worker holds the task back, as for a Celery rate limit. It still counts as due.
     snooze: Snooze | None = None
 
@@ -231,7 +239,11 @@ class FinishItem(Item):
         return None if self.next is None or self.starter is None else StartItem(self.next, self.starter)
 
     def digest(self) -> bytes:
-        """Returns a hash that identifies a repeat of this report. It is stored, so its content must not change."""
+        """Returns a hash of this report, by which Orbit recognizes a repeat.
+
+        A worker sends a report again if it has missed the answer. The attempt's row stores the hash, so later releases
+        must compute it in the same way.
+        """
         error: tuple[str | None, ...] = (None, None, None)
         # A worker resends a wait to an older server without its error, so the error of a wait must not count.
         if self.error is not None and self.wait is None:
@@ -270,4 +282,5 @@ class Result:
     code: str = "INVALID_ARGUMENT"  # goes with `message`
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
     next: "Result | None" = None  # the answer to `FinishItem.next`
-    may_continue: bool = False  # With LOST for a renewal: a Celery task may keep running, as nothing replaces it yet.
+    # Only with the answer LOST to a renewal: the worker need not stop this Celery task, as nothing replaces it yet.
+    may_continue: bool = False

@@ -36,9 +36,9 @@ def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
     if group is None or debounce.max_wait_ms is None:
         return after_wait
     latest = group.began_at + debounce.max_wait_ms * US_PER_MS
-    # `latest` may be in the past, and is not raised to the present: an overdue group keeps its place in the queue.
-    # Otherwise steady submits would keep it behind a backlog forever. `earliest` prevents a call with a shorter
-    # `max_wait_ms` from moving the group ahead of the place that it had.
+    # Tasks are claimed in the order of their due times, so the result may lie in the past. Suppose that a group was due
+    # at 10:00, and still waits behind a backlog at 10:05. If each new call made it due now, it would go to the back of
+    # the queue every time, and never run. But a call with a shorter `max_wait_ms` must not move it before 10:00 either.
     earliest = min(now_us, group.due_at)
     return max(earliest, min(after_wait, latest))
 
@@ -56,6 +56,6 @@ def check_debounce(debounce: Debounce, faults: Faults) -> None:
     if reason := printable_fault(debounce.key, length_max=limits.NAME_LENGTH_MAX):
         faults.add("key", reason)
     faults.range("wait_ms", debounce.wait_ms, 1, limits.DEBOUNCE_WAIT_MS_MAX)
-    # `wait_ms` is the lower bound of `max_wait_ms`, so that one is checked only if `wait_ms` is not too large.
+    # `max_wait_ms` must be at least `wait_ms`. If `wait_ms` is too large, that rule would only add a misleading fault.
     if debounce.wait_ms <= limits.DEBOUNCE_WAIT_MS_MAX:
         faults.range("max_wait_ms", debounce.max_wait_ms, max(debounce.wait_ms, 1), limits.HORIZON_MS_MAX)

@@ -1,13 +1,16 @@
 """Decides the next state of a RUNNING task when its attempt reports an outcome or its lease expires.
 
-This implements the table in docs/reference/task-states.md as a pure function: the row's values, the clock and the
-jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
+`ending_of` implements the table in docs/reference/task-states.md as a pure function: the row's values, the clock and
+the jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
 
-A *loss* is an attempt that ended without an outcome, such as by a crash. An *open step* has begun but not ended, so
-nobody knows whether it took effect. An *atomic* task commits a *completion record* together with its work, which shows
-later whether it did. An *inquiry* asks a worker to find that out, from the record or with a *reconcile function*.
+The main question is whether the task may run again. The retry mode SAFE allows any retry, ON_REQUEST only one that the
+task asks for, and NEVER none. If an attempt ends without an outcome, as in a crash, that is a *loss*, and nobody knows
+whether its work took effect. A SAFE task is then retried, and any other becomes UNKNOWN. There are three exceptions:
 
-The retry mode SAFE allows any retry, ON_REQUEST only one that the task asks for, and NEVER none.
+- An *atomic* task commits a completion record together with its work, so a repeat cannot do the work twice.
+- A task with a *reconcile function* becomes UNKNOWN even if it is SAFE. An inquiry then asks a worker to call that
+  function, which finds out whether the work took effect.
+- A task with an *open step* becomes UNKNOWN too. Such a step must not run twice, and has begun but not ended.
 """
 
 from dataclasses import dataclass, replace
@@ -121,7 +124,8 @@ def ending_of(
         return _end(TaskState.SUCCEEDED, AttemptState.SUCCEEDED, running.losses)
     if report is Report.FAILED:
         at = None
-        if retryable and reason in (StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT):
+        is_still_wanted = reason in (StopReason.NOTHING, StopReason.ATTEMPT_TIMEOUT)  # neither canceled nor expired
+        if retryable and is_still_wanted:
             at = _next_attempt_at(running, now_us, random_unit, retry_after_ms, is_requested=retry_requested)
         if at is not None:
             return _retry(running, at, now_us, AttemptState.FAILED, running.losses)
@@ -204,7 +208,10 @@ def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: 
 
 
 def _is_orderly_stop(running: Running, reason: StopReason) -> bool:
-    """Whether the attempt ends only because its worker shuts down. One that has ignored its timeout is still a loss."""
+    """Whether the attempt ends only because its worker shuts down, which does not count as a loss.
+
+    An attempt that was already running beyond its timeout does count.
+    """
     return running.ends_with_drain and reason is not StopReason.ATTEMPT_TIMEOUT
 
 

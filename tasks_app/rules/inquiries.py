@@ -1,10 +1,12 @@
 """The values of inquiries that pass between the protocol and the domain, and the schedule for asking again.
 
-An *inquiry* asks a worker to find out whether an interrupted attempt or step took effect.
+An *inquiry* asks a worker to find out whether an interrupted attempt or step took effect. Orbit looks for a
+`Respondent` that can answer the inquiry's `Subject`, and sends it a `Call`. The worker sends back a `Reply`. If that
+settles nothing, Orbit asks again after `backoff`.
 
-Its kind is ATOMIC if a completion record has the answer, TASK or STEP if the reconcile function of a task or a step has
-it, and RESTORED if the task may have run before a restore. A `Declaration` says whether a worker's handler is atomic or
-has a reconcile function.
+The inquiry's kind says where the answer is. For ATOMIC, it is in a completion record. For TASK and STEP, the reconcile
+function of the task or step finds it. RESTORED is for a task that may have run before a restore. A worker's
+`Declaration` for a handler says whether the handler is atomic or has a reconcile function.
 """
 
 from collections.abc import Mapping
@@ -50,9 +52,10 @@ class Respondent:
 
 
 class Call(NamedTuple):
-    """One time that a worker is asked: the task's revision then, and the time.
+    """One question to a worker: the task's revision when it was asked, and the time.
 
-    The inquiry id that the worker repeats carries both values, so a slow answer needs no row of its own.
+    Both values are encoded in the inquiry ID, which the worker repeats in its reply. So Orbit need not store each call.
+    Even if it has asked again meanwhile, it can tell when a late reply was requested, and for which revision.
     """
 
     revision: int

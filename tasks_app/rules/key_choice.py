@@ -1,16 +1,18 @@
 """Chooses which fairness keys of a queue get the free slots (docs/internals/decisions/fairness-keys.md). No I/O.
 
-Each slot goes to the key that ranks first among those with a task of the most urgent tier:
+Priority comes first. Under the policy STRICT, each priority is a *tier*, and only the keys that have a task in the
+most urgent tier compete for a slot. Under AGED, there is a single tier. The slot goes to the key with:
 
-1. The lowest *share*: the slots that the key occupies, relative to its weight.
-2. The earliest *turn*. Turns implement a weighted round robin as stride scheduling: the queue has a clock, and a key
-   that is served or newly arrives gets a turn that is one round, divided by its weight, ahead of the clock. Turns are
-   never set behind the clock, so an idle key saves no credit.
-3. The key that has had its turn the longest.
+1. The lowest *share*: the slots that the key occupies, divided by its weight.
+2. Among equal shares, the earliest *turn* in a weighted round robin.
+3. Among equal turns, the turn that was assigned first.
 
-The *clock* is a counter, not a time: it advances to the turn of each key that is served. A *tier* is the tasks of one
-priority in a STRICT namespace; an AGED one has a single tier. A task is *urgent* if its tier is below 0. `choose`
-applies the rule, and `demand` tells a claim how many tasks to read for it.
+The round robin uses stride scheduling. The queue has a *clock*, which is a counter and not a time. When a key is
+served, the clock advances to the key's turn, and the key's next turn is `ROUND / weight` after the clock. So a key with
+weight 2 is served twice in each round. A new key's turn is counted from the clock too, so idling earns no credit.
+
+A claim first calls `demand`, to learn how many tasks to read for each key. It passes the tasks to `choose`, which
+applies the rule. `RoundRobin` keeps track of the turns that claims have used.
 """
 
 import heapq
@@ -49,9 +51,10 @@ T = TypeVar("T", bound=Tiered)
 def choose(
     contenders: Sequence[Contender], tasks: Mapping[Key, Sequence[T]], *, clock: int, limit: int, urgent_limit: int
 ) -> list[tuple[Key, T]]:
-    """Returns up to `limit` tasks, at most `urgent_limit` of them urgent, in the order in which they get slots.
+    """Returns up to `limit` tasks, in the order in which they get slots.
 
-    `tasks` has each key's tasks in the namespace's usual order.
+    At most `urgent_limit` of them are urgent, which means that their tier is below 0. `tasks` has each key's tasks in
+    dispatch order.
     """
     waiting = {contender.key: deque(tasks.get(contender.key, ())) for contender in contenders}
     heap = [
@@ -67,7 +70,8 @@ def choose(
         tier, _, contender = heapq.heappop(heap)
         task = waiting[contender.key].popleft()
         # Urgent tasks come first, so at an urgent task, `len(chosen)` is the number of urgent ones chosen so far.
-        if tier >= 0 or len(chosen) < urgent_limit:
+        is_urgent = tier < 0
+        if not is_urgent or len(chosen) < urgent_limit:
             chosen.append((contender.key, task))
             clock, turn = take_turn(clock, contender.turn, contender.weight)
             # `turn_at` only breaks ties, so any value that is later than all others will do.
@@ -78,13 +82,14 @@ def choose(
 
 
 def until_slow_key(chosen: Sequence[Key], slow: Sequence[Contender], *, free_slots: int) -> int:
-    """Returns how many of the chosen tasks to take, if those beyond `free_slots` have to wait in a worker's reserve.
+    """Returns how many of the chosen tasks to take, so that no second task of a slow key is prefetched.
 
-    The reserve holds the worker's prefetched tasks. `chosen` has the key of each chosen task, in order, and `slow` has
-    the keys whose latest task on that worker was slow.
+    `chosen` has the key of each chosen task, in order. The first `free_slots` tasks start at once, and the worker
+    prefetches the rest. `slow` has the keys whose latest task on that worker was slow.
 
-    A slow key that already has a slot gets no place in the reserve. The tasks after its task are left too, so that
-    the reserve runs empty and the key gets its turn at a free slot.
+    A prefetched task starts as soon as any slot is free, whatever the shares are by then. A slow key could thus come to
+    occupy nearly every slot. So if such a key already has a slot, its task is not prefetched. Neither are the tasks
+    after it: the worker then runs out of prefetched tasks, and the slow key can compete for a free slot.
     """
     has_a_slot = {contender.key: contender.running > 0 for contender in slow}
     for number, key in enumerate(chosen):
@@ -101,7 +106,7 @@ def share_of(running: int, weight: int) -> int:
 
 
 def running_of(share: int, weight: int) -> int:
-    """The inverse of `share_of`."""
+    """Returns the number of reserved and running tasks from a stored share. It is the inverse of `share_of`."""
     return -(-share * weight // _SHARE_SCALE)  # rounded up
 
 
@@ -150,8 +155,9 @@ class RoundRobin:
     def replay(self, turns: Sequence[ServedKey], now_us: int) -> None:
         """Applies the turns that claims have used. Each claim worked on its own, earlier copy of this round robin.
 
-        Two claims may therefore have used the same turn. The key then pays for both, but the clock moves once.
-        Otherwise the clock would pass all waiting keys, and their weights would not count in that round.
+        Two claims may therefore have used the same turn of a key. The key's turn then advances twice, but the clock
+        advances only as far as the claims saw it. Otherwise the clock would pass the turns of all waiting keys, and
+        their weights would not count in that round.
         """
         for number, (key, clock) in enumerate(turns):
             position = self.positions.get(key)
@@ -166,7 +172,10 @@ class RoundRobin:
 def demand(tiers: Mapping[int, Sequence[Contender]], *, limit: int, urgent_limit: int) -> dict[tuple[Key, int], int]:
     """Returns the most tasks that `choose` can take from each key and tier, so that a claim need not read more.
 
-    `tiers` lists the keys that have at least one task in each tier. A key gets the most if all others have only one.
+    `tiers` lists the keys that have at least one task in each tier. How many tasks they have is not known yet. So for
+    each key, this assumes its best case, in which each of the other keys, its *rivals*, has only one task.
+
+    Take 5 slots and 3 idle keys of equal weight. Each key can get at most 3 slots, because its two rivals get one each.
     """
     most: dict[tuple[Key, int], int] = {}
     seen: set[Key] = set()
@@ -209,12 +218,12 @@ def _most_tasks(contender: Contender, rivals: Sequence[_Rank], room: int, *, is_
     `rivals` has the sorted ranks of the competing keys. `is_rival` says whether this key's own rank is among them.
     """
     count, rank = 0, _rank(contender)
-    ahead = bisect_left(rivals, rank)
+    ahead = bisect_left(rivals, rank)  # the number of rivals that get a slot before this key's next task
     while count + ahead < room and count != contender.allowance:
         count += 1
         # A key's turn only increases, so its current turn gives the best rank that it can have.
         rank = _Rank(share_of(contender.running + count, contender.weight), rank.turn, rank.turn_at, rank.name)
         ahead = bisect_left(rivals, rank)
-        if is_rival:  # Its own first rank is among those ahead.
+        if is_rival:  # `rivals` includes this key's original rank, which is now ahead too and must not count.
             ahead -= 1
     return count

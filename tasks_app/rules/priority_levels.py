@@ -27,7 +27,9 @@ def earlier_levels(child: SubmitRequest, policy: Policy) -> set[int]:
     if policy is Policy.AGED:
         levels.update(range(STRICT_PRIORITY_MIN, AGED_PRIORITY_MIN))
     priority = _django_priority(child.payload)
-    if priority and child.priority in possible_levels(priority):  # With 0, a child inherits its parent's level.
+    # If the child's level comes from a Django priority, any other mapping of that priority may have been used before.
+    # The priority 0 is not mapped, because the child then inherits its parent's level.
+    if priority and child.priority in possible_levels(priority):
         levels.update(possible_levels(priority))
     return levels
 
@@ -36,13 +38,16 @@ def possible_levels(priority: int) -> list[int]:
     """Returns every level that the SDK can have chosen for a Django priority. See the SDK's `priorities.py`."""
     linear = round(priority * 9 / 100)  # the mapping of earlier releases
     level = bisect_right(_LEVEL_STARTS, abs(priority))
-    # The next three are the levels that the SDK chooses under STRICT, if it does not know the policy, and under AGED.
-    # AGED has no negative levels, so the default priority gets level 1, negative ones 0, and positive ones at least 2.
-    # Without a known policy, the levels are the same, except that the default gets 0.
     strict = level if priority >= 0 else -level
-    unknown_policy = max(level, 2) if priority > 0 else 0
-    aged = 1 if priority == 0 else unknown_policy
-    return list(dict.fromkeys([max(0, linear), linear, aged, strict, unknown_policy]))
+    # AGED has no negative levels. So the default priority gets level 1, negative ones 0, and positive ones at least 2.
+    # An SDK that does not know the policy does the same, except that it gives the default priority level 0.
+    if priority > 0:
+        aged = unknown_policy = max(level, 2)
+    elif priority == 0:
+        aged, unknown_policy = 1, 0
+    else:
+        aged = unknown_policy = 0
+    return list(dict.fromkeys([max(0, linear), linear, aged, strict, unknown_policy]))  # without duplicates
 
 
 def _django_priority(payload: str) -> int | None:
@@ -50,5 +55,5 @@ def _django_priority(payload: str) -> int | None:
     members = parse_document(payload).members() if payload.startswith("{") else {}
     if not is_call(members) or "priority" not in members:
         return None
-    written = members["priority"].raw
+    written = members["priority"].raw  # the JSON text, which may be of any type or size
     return next((priority for priority in DJANGO_PRIORITIES if str(priority) == written), None)

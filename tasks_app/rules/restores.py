@@ -1,9 +1,11 @@
 """Recognizes the tasks that may have run in the time that a restore has erased.
 
-When a database is restored from a backup, its unfinished tasks may already have run. The recovery after the restore
-raises their fencing tokens to its own time, in microseconds. Such a *raised token* exceeds every token issued before,
-even if the same backup is restored twice. No task reaches so high a token by being claimed, so a raised token also
-marks its task.
+Suppose that a backup from 10:00 is restored at 11:00. A task that was unfinished at 10:00 may have run in the erased
+hour, although the database does not show it.
+
+The recovery after the restore therefore raises the fencing token of each unfinished task to the current time, in
+microseconds. Such a *raised token* exceeds every token issued before, even if the same backup is restored twice. No
+task reaches so high a token by being claimed, so a raised token also marks its task.
 """
 
 import re
@@ -24,9 +26,12 @@ def token_after_ending(
 ) -> int | None:
     """Returns the raised token for a task's follow-up tasks, such as `on_failure`, or None if they cannot have run.
 
-    They may have run in the erased time if the task ended before the recovery, or if it has a raised token itself.
-    For a canceled task, the time of its creation counts instead of its end. It may have been canceled in the erased
-    time too, because the manual tells the operator to repeat such cancellations after the recovery.
+    The follow-up tasks may have run in the erased time in three cases:
+
+    - The task ended before the recovery.
+    - The task was created before the recovery, and canceled after it. The manual tells the operator to repeat the
+      cancels that the restore has erased, so this may be the task's second cancel.
+    - The task has a raised token itself, so it may have run and ended in the erased time.
     """
     if finished_at is None:
         return None

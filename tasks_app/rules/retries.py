@@ -12,8 +12,8 @@ from tasks_app.states import RetryMode
 class RetryPolicy:
     """Whether and when a failed attempt is repeated, with every default filled in.
 
-    `mode` is the text that was sent; `submission_request.semantic_fault` refuses one that is no `RetryMode`. `written`
-    names the members that the request had.
+    `mode` is the text that was sent, and `written` names the members that the request had. Validation
+    (`submission_request.semantic_fault`) uses them to refuse an unknown mode, and a backoff with the mode NEVER.
     """
 
     mode: str

@@ -6,8 +6,10 @@ Validation has three stages:
 - Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
   repeated request gets its first answer however late it arrives.
 
-A `Faults` object collects invalid values, and its `refusal()` returns one error for all of them, or None. AGED and
-STRICT are the two priority policies of a namespace.
+`resolve_times` then computes when the task is due and when it expires. `digest` is stored with the idempotency key, so
+that Orbit can tell whether a later request with that key is a repeat or a conflict.
+
+Some results depend on the namespace's priority policy, AGED or STRICT, because the two allow different priorities.
 """
 
 import hashlib
@@ -176,6 +178,8 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     faults.range("expires_in_ms", request.expires_in_ms, 1, limits.HORIZON_MS_MAX)
     timeout_range = limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX
     faults.range("attempt_timeout_ms", request.attempt_timeout_ms, *timeout_range)
+
+    # The next rules are about members that exclude or require each other.
     if request.available_at is not None and request.delay_ms is not None:
         faults.add("delay_ms", "must not be given together with available_at")
     if request.debounce is not None:
@@ -189,6 +193,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     if (request.parent_task_id is None) != (request.parent_fencing_token is None):
         missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
         faults.add(missing, "parent_task_id and parent_fencing_token must be sent together")
+
     if request.restore_token is not None and RAISED_TOKEN.fullmatch(request.restore_token) is None:
         faults.add("restore_token", "must be the 16-digit fencing token of a task that runs after a restore")
     _check_retry(request.retry, faults.inside("retry"))
@@ -233,9 +238,10 @@ def time_of_call(now_us: int, enqueued_at: int | None) -> int:
 
 
 def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | None:
-    """Returns the unique key for a copy of a task, which is None if its payload was changed.
+    """Returns the unique key for a copy of a task with the payload `edited`. That is None if the payload has changed.
 
-    A key may be derived from the payload. With another payload, it would make calls join a task for other work.
+    A key may be derived from the payload, such as "invoice-7". If the copy were edited to handle invoice 8 and kept the
+    key, later calls for invoice 7 would join it, and their work would never be done.
     """
     if key is None:
         return None
@@ -252,7 +258,8 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
 def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
     """Returns a digest that hashes the call and each option separately (see `shared/call_digests.py`).
 
-    It is None unless the request is the call of a Django task or an App task.
+    Unlike `digest`, it shows which parts of two requests differ. It is None unless the request is the call of a Django
+    task or an App task.
     """
     if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
         return None
@@ -344,10 +351,13 @@ def _read_retry(fields: Fields | None) -> RetryPolicy:
         number = fields.integer(name)
         if number is not None:
             given[name] = number
-    full = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**given)
+    # ON_REQUEST has the same defaults as SAFE.
+    filled = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**given)
     # Under NEVER, a given `max_attempts` is kept, so that `_check_retry` can refuse any value but 1.
-    attempts = given.get("max_attempts", full.max_attempts)
-    return RetryPolicy(mode, attempts, full.initial_backoff_ms, full.max_backoff_ms, full.multiplier, fields.names())
+    attempts = given.get("max_attempts", filled.max_attempts)
+    return RetryPolicy(
+        mode, attempts, filled.initial_backoff_ms, filled.max_backoff_ms, filled.multiplier, written=fields.names()
+    )
 
 
 def _check_retry(retry: RetryPolicy, faults: Faults) -> None:

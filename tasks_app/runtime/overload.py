@@ -25,12 +25,14 @@ class Load:
     # (caller, use, seconds) of each finished job.
     processor_times: deque[tuple[Hashable, Use, float]] = field(default_factory=lambda: deque(maxlen=10_000))
 
-    # The event loop still lags although busy callers are throttled, so backlogs are processed more slowly.
+    # Whether the event loop still lags although busy callers are throttled. Periodic loops then pause between batches.
     is_heavy: bool = False
 
-    # Sets of callers, filled only in heavy overload. Each is replaced as a whole, so that any thread may read it.
-    throttled: frozenset[Hashable] = frozenset()  # with requests beyond their share
-    flooding: frozenset[Hashable] = frozenset()  # sending more than can be queued; they get only minimal service
+    # Two sets of callers, filled only in heavy overload. Each is replaced as a whole, so that any thread may read it.
+    # The callers whose requests exceed their share. The thread pools give each of them only a few threads.
+    throttled: frozenset[Hashable] = frozenset()
+    # The callers that send more than can be queued. Sweeps, schedules and worker connections give them minimal service.
+    flooding: frozenset[Hashable] = frozenset()
 
 
 # The default outside a server, as in management commands. It is shared, so never pass it to a throttle, which writes.

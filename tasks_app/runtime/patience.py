@@ -1,10 +1,11 @@
 """Decides how long requests wait for a running group commit before they start a transaction of their own.
 
-A *group commit* is one transaction that does the work of several requests.
+A *group commit* is one transaction that does the work of several requests. New requests normally wait for the running
+transaction, and then share the next one.
 
-The wait follows how long recent transactions took, which tells a blocked transaction from a slow one. A second
-transaction beside a slow one only competes with it for the processor and the queue's row, and makes both batches
-smaller. Beside a blocked one, it lets unrelated work go on.
+If the running transaction is blocked by a lock, they should stop waiting, so that unrelated work goes on. But if the
+database is merely slow, a second transaction would only compete with the first, and make both batches smaller. To tell
+the two cases apart, the wait is a few times the average duration of recent transactions.
 """
 
 from typing import Final

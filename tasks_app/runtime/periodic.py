@@ -34,9 +34,11 @@ IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX = 1.5, 3
 class Loop:
     """Calls `work` every `seconds`, and at once when `wake` is set.
 
-    `work` does one small batch, and returns True to be called again at once. With `runs_at_stop`, it is called one last
-    time when the loop stops, or `last_work` is if that is given. With `paces_itself`, `work` pauses between its
-    batches, so a run has no limit on their number.
+    `work` does one small batch, and returns True to be called again at once.
+
+    - With `runs_at_stop`, the loop does one last batch when it stops. That calls `last_work` if given, or else `work`.
+    - With `paces_itself`, `work` pauses between its batches, so a run has no limit on their number.
+    - `load` tells the loop when the server is overloaded, so that it pauses between batches.
     """
 
     def __init__(
@@ -68,9 +70,10 @@ class Loop:
         self._thread.start()
 
     def set_idle(self, is_idle: bool) -> None:
-        """Tells the loop whether there is nothing for it to do. The caller repeats this while that lasts.
+        """Tells the loop whether there is nothing for it to do.
 
-        An idle loop skips its runs unless it is woken. When it has work again, it catches up at once.
+        The server's idle poll (`idle_poll.py`) checks for the work of many loops in one query, and calls this after
+        each check. An idle loop skips its runs unless it is woken. When it has work again, it catches up at once.
         """
         seconds = max(IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX * self.seconds)
         self._idle_until = time.monotonic() + seconds if is_idle else 0.0
@@ -92,17 +95,13 @@ class Loop:
         return self._thread.is_alive()
 
     def _run(self) -> None:
+        """Runs in the loop's thread: waits and does a run, again and again, until the loop is stopped."""
         failures = 0
         # Even an idle loop does its first run, which may set something up, and the run after a failure, which logs the
         # recovery.
         may_skip = False
         while True:
-            pause = _pause(self.seconds, failures)
-            if self._has_skipped:
-                pause = max(pause, self._idle_until - time.monotonic())
-            is_woken = self._wake.wait(min(pause, threading.TIMEOUT_MAX))
-            if is_woken:
-                self._wake.clear()
+            is_woken = self._wait_for_next_run(failures)
             if self._stopping.is_set():
                 break
             is_idle = time.monotonic() < self._idle_until
@@ -115,6 +114,16 @@ class Loop:
             self._work = self._last_work
             self._run_batches(failures)
         connections.close_all()
+
+    def _wait_for_next_run(self, failures: int) -> bool:
+        """Waits for the loop's interval, or until the loop is woken. Returns whether it was woken."""
+        pause = _pause(self.seconds, failures)
+        if self._has_skipped:  # An idle loop can sleep for longer, because `set_idle(False)` wakes it.
+            pause = max(pause, self._idle_until - time.monotonic())
+        is_woken = self._wake.wait(min(pause, threading.TIMEOUT_MAX))
+        if is_woken:
+            self._wake.clear()
+        return is_woken
 
     def _run_batches(self, failures: int) -> int:
         """Does one run: calls `work` until it has no more to do, or the run has had its limit of batches.

@@ -63,9 +63,13 @@ class _KeyQueue:
     running: int = 0
 
     def may_take_one(self, held: int, free: int) -> bool:
-        """Whether the key may take one more thread or place, given that it has `held` and `free` are left."""
-        # The server's own work has no key and no limit. A key may have at most 75% of what the other keys leave.
-        return free > 0 if self.key is None else may_take(held, free)
+        """Whether the key may take one more thread, or one more place in the pool.
+
+        `held` is how many the key already has, and `free` is how many nobody has.
+        """
+        if self.key is None:  # The server's own work has no limit.
+            return free > 0
+        return may_take(held, free)  # A key may have at most 75% of what the other keys leave.
 
 
 # A thread's next job; None tells it to exit.
@@ -116,7 +120,7 @@ class BoundedPool:
             free = self.threads + self.waiting_max - self._running - self._waiting
             if self._closed or not queue.may_take_one(queue.running + len(queue.waiting), free):
                 raise PoolSaturated(self.name)
-            if not self._workers and not self._add_thread():
+            if not self._workers and not self._add_thread():  # Without any thread, the job would never run.
                 raise PoolSaturated(self.name)
             self._queues[key] = queue
             queue.waiting.append(job)
@@ -189,7 +193,9 @@ class BoundedPool:
 
     def _fill_threads(self) -> None:
         """Assigns waiting jobs to free threads, until none is free or every waiting key has its share."""
-        while (queue := self._next_queue()) is not None and (self._free or self._add_thread()):
+        while (queue := self._next_queue()) is not None:
+            if not self._free and not self._add_thread():
+                return
             self._queues[queue.key] = self._queues.pop(queue.key)  # Move the key to the end of the order.
             job = queue.waiting.popleft()
             self._waiting -= 1
@@ -213,7 +219,10 @@ class BoundedPool:
         return True
 
     def _next_queue(self) -> _KeyQueue | None:
-        """The queue that gets the next free thread. The search ends at the first that runs nothing."""
+        """Returns the queue that gets the next free thread, or None if no thread or no waiting job is available.
+
+        It is the one with the fewest running jobs. A tie goes to the first in `_queues`, which was served longest ago.
+        """
         free = self.threads - self._running
         best: _KeyQueue | None = None
         if not free:
@@ -225,7 +234,7 @@ class BoundedPool:
             runs_fewest = best is None or queue.running < best.running
             if queue.waiting and runs_fewest and queue.may_take_one(queue.running, free):
                 best = queue
-                if not queue.running:
+                if not queue.running:  # No later queue can run fewer.
                     break
         return best
 

@@ -96,8 +96,10 @@ class JsonNode:
 
     @property
     def plain(self) -> Any:
-        """The parsed value, for callers that read many small objects, where a node per member costs more than parsing.
-        A number is its text prefixed with a marker that no string can begin with."""
+        """The parsed value as plain dicts, lists and strings. A number is `_NUMBER_MARK` followed by its text.
+
+        The worker protocol uses it for messages with many small objects, where a node for each member costs too much.
+        """
         return self._value
 
     @property
@@ -148,6 +150,7 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Jso
     start = _after_white_space(text, 0)
     if start == len(text):
         raise InvalidArgument.field("", "the body is required and must not be empty")
+    # The next two checks look for escapes in the raw bytes. In `\\ud800`, the second backslash does not begin one.
     without_escaped_backslashes = encoded.replace(rb"\\", b"") if b"\\" in encoded else encoded
     _check_surrogates(without_escaped_backslashes)
     _check_depth(without_escaped_backslashes, depth_max)
@@ -168,7 +171,7 @@ def canonical(node: JsonNode) -> bytes:
 
 
 def plain_integer(number: int) -> str:
-    """That number as it appears in `JsonNode.plain`."""
+    """Returns the form that `number` has in `JsonNode.plain`, so that a caller can compare a value with it."""
     return f"{_NUMBER_MARK}{number}"
 
 
@@ -185,6 +188,7 @@ def child_path(path: str, key: str) -> str:
 
 
 def _decode(body: bytes | str) -> tuple[str, bytes]:
+    """Returns the body both as text and as UTF-8. Raises InvalidArgument."""
     try:
         text = body if isinstance(body, str) else body.decode("utf-8")
         encoded = text.encode("utf-8") if isinstance(body, str) else body
@@ -222,8 +226,12 @@ def _check_depth(encoded: bytes, depth_max: int) -> None:
 
 
 def _read(text: str, start: int) -> JsonNode:
-    """Reads the root. An object's member nodes are built eagerly, so that most requests need only one pass. An object
-    with more members than any Orbit message is user data and is scanned as one value."""
+    """Parses the document's root value, which begins at `start`.
+
+    The caller of a request's object will ask for its members. So an object is read member by member, which builds the
+    members' nodes in the same pass. An object with more members than any of Orbit's messages is user data. It is
+    scanned as one value, like a root of any other kind.
+    """
     try:
         members = _parse_root_members(text, start) if text[start] == "{" else None
         if members is None:
@@ -253,9 +261,10 @@ def _parse_root_members(text: str, start: int) -> dict[str, JsonNode] | None:
 
 
 def _value_at(text: str, at: int) -> tuple[Any, int]:
+    """Parses the value that begins at the offset `at`. Returns it, and the offset after it."""
     try:
         return _scan(text, at)
-    except StopIteration as stop:
+    except StopIteration as stop:  # The scanner raises this, with the offset, where no value begins.
         raise json.JSONDecodeError("Expecting value", text, stop.value) from None
 
 
@@ -299,6 +308,7 @@ def _key_and_colon(text: str, at: int) -> tuple[str, int]:
 
 
 def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonNode]:
+    """Returns a node for each element of the array that begins at `start`, and whose parsed value is `values`."""
     nodes: list[JsonNode] = []
     at = start
     for index, value in enumerate(values):
@@ -323,7 +333,11 @@ def _quote_key(key: str) -> str:
 
 
 def _faulty_path(text: str, start: int) -> str:
-    """The path of the innermost value, up to a few levels down, that the scanner refuses."""
+    """Returns the path of the innermost value that the scanner refuses, up to a few levels down.
+
+    The hooks that raise `_Fault` do not know where they are. So this scans each child of the root until one fails, and
+    then does the same inside that child.
+    """
     path = ""
     for _ in range(_PATH_LEVELS_MAX):
         inner = _first_faulty_child(text, start, path)

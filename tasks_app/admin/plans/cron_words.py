@@ -25,18 +25,7 @@ def in_words(expression: str) -> str:
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
     hour = _expand_hours(hour) if minute.isdecimal() else hour
-    parts: list[str] = []
-    on = _("weekdays (Monday to Friday)") if weekday in ("1-5", "MON-FRI") else _named(weekday, _DAY_NAMES, _DAYS)
-    if not (day.startswith("*") or weekday.startswith("*")):
-        # If both fields are restricted, cron runs when either one matches.
-        parts.append(_("on day %(days)s of the month or on %(weekdays)s") % {"days": _joined(day), "weekdays": on})
-    else:
-        if day == "L":
-            parts.append(_("on the last day of the month"))
-        elif day != "*":
-            parts.append(_("on day %(days)s of the month") % {"days": _joined(day)})
-        if weekday != "*":
-            parts.append(_("on %(weekdays)s") % {"weekdays": on})
+    parts = _days(day, weekday)
     if month != "*":
         parts.append(_("in %(months)s") % {"months": _named(month, _MONTH_NAMES, list(MONTHS.values()), first=1)})
     elif day == weekday == "*" and _are_times(minute, hour):
@@ -44,6 +33,23 @@ def in_words(expression: str) -> str:
     time = _time(minute, hour)
     # Chinese puts the days before the time.
     return _("%(time)s, %(days)s") % {"time": time, "days": _(", ").join(parts)} if parts else time
+
+
+def _days(day: str, weekday: str) -> list[str]:
+    """Returns the phrases for the fields of the day of the month and the day of the week."""
+    is_working_week = weekday in ("1-5", "MON-FRI")
+    weekdays = _("weekdays (Monday to Friday)") if is_working_week else _named(weekday, _DAY_NAMES, _DAYS)
+    if not (day.startswith("*") or weekday.startswith("*")):
+        # If both fields are restricted, cron runs when either one matches.
+        return [_("on day %(days)s of the month or on %(weekdays)s") % {"days": _joined(day), "weekdays": weekdays}]
+    phrases: list[str] = []
+    if day == "L":
+        phrases.append(_("on the last day of the month"))
+    elif day != "*":
+        phrases.append(_("on day %(days)s of the month") % {"days": _joined(day)})
+    if weekday != "*":
+        phrases.append(_("on %(weekdays)s") % {"weekdays": weekdays})
+    return phrases
 
 
 def _time(minute: str, hour: str) -> str:
@@ -78,7 +84,7 @@ def _uneven_step_as_list(field: str, size: int) -> str:
 
 
 def _expand_hours(hour: str) -> str:
-    """Expands short ranges of hours: `9-17/4` is 9, 13 and 17 o'clock."""
+    """Expands short ranges of hours: `9-17/4` is 9, 13 and 17 o'clock. Returns any other field unchanged."""
     hours: list[int] = []
     for piece in hour.split(","):
         ends, _slash, step = piece.partition("/")

@@ -1,10 +1,11 @@
 """Admin pages of plans: add, edit, pause, resume, trigger and delete them, and see their next and past runs.
 
-A *plan* submits a task on a schedule. Each edit stores a new *version* of its definition, and one version is active.
-Its *revision* is the counter by which concurrent changes are detected. A *firing* is what the pages call a run.
+A plan submits a task on a schedule. Editing a plan stores a new version of its definition, and makes that version the
+active one. Each scheduled time leaves a `PlanFiring` row, which the pages call a run.
 
-In the actions, `allowed` checks the operator's permission and tenant, and returns the principal as which the domain is
-called. `seen` returns the state that must not change while a form is open.
+The actions come first. Each has its own page with a form, and calls the domain with the principal that `allowed`
+returns after checking the operator's permission and tenant. An action with `seen` is refused if the text that `seen`
+returns has changed while the form was open. `PlanAdmin` then serves the list and the page of one plan.
 """
 
 import json
@@ -54,6 +55,7 @@ def _pause_state(plan: Plan) -> str:
 
 
 def _revision(plan: Plan) -> str:
+    """Returns a text that differs after somebody has changed the plan."""
     return _("version %(version)s, revision %(revision)s") % {"version": plan.active_version, "revision": plan.revision}
 
 
@@ -166,6 +168,7 @@ class PlanAdmin(CreatingAdmin):
         css = {"all": ("orbit/plans.css",)}
 
     def build_form(self, request: HttpRequest, action: AdminAction, **arguments: Any) -> ActionForm:
+        """Creates an action's form. The edit form also gets the request, because its fields depend on the operator."""
         if action.form is plan_forms.EditPlanForm:
             return plan_forms.EditPlanForm(request=request, **arguments)
         return super().build_form(request, action, **arguments)
@@ -174,7 +177,7 @@ class PlanAdmin(CreatingAdmin):
         return [*super().routes(), ("preview/", self.preview_view, "tasks_app_plan_preview")]
 
     def preview_view(self, request: HttpRequest) -> HttpResponse:
-        """The next times of the schedule in the query string, as a fragment that the form fetches while one types."""
+        """Renders the next times of the schedule in the query string. The form fetches this as the operator types."""
         self.authorize(request, Right.EDIT_PLAN)
         plan_id = request.GET.get("plan", "")
         plan = self.get_object(request, plan_id) if is_id(plan_id) else None
@@ -222,7 +225,9 @@ class PlanAdmin(CreatingAdmin):
         view = plans.get(operator_of(target.namespace_id), target.plan_id)
         definition = None if view.definition is None else plans.read_stored(view.definition)
         schedule = _schedule_of(definition)
-        upcoming = Upcoming("", None, [(to_datetime(at), None) for at in view.next_fire_times])
+        # If the schedule is unreadable, the times are shown without a description.
+        times = [(to_datetime(at), None) for at in view.next_fire_times]
+        upcoming = Upcoming(description="", timezone=None, times=times)
         if schedule is not None:
             upcoming = Upcoming.of(schedule, view.next_fire_times)
         firings = list(target.firings.order_by("-fire_time")[: FIRINGS_SHOWN_MAX + 1])
@@ -248,7 +253,7 @@ def _schedule_of(definition: PlanDefinition | None) -> Schedule | None:
 
 
 def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
-    """What the plan submits and its rules, with the labels of the form."""
+    """Returns the part of the panel that shows the plan's task and rules, with the same labels as the form."""
     values = plan_forms.values_of(definition)
     labels = {name: field.label for name, field in plan_forms.PlanForm.base_fields.items()}
     names = ("max_attempts", "priority", "resource_key", "fairness_key", "unique_key")
@@ -268,7 +273,10 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
 
 
 def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str | None]]:
-    """Each firing with its task's state, unless retention has deleted the task, and the reason if it was refused."""
+    """Returns the rows of the table of past runs, as (firing, state of its task, reason for its refusal).
+
+    The state is None if the firing created no task, or if retention has deleted the task.
+    """
     task_ids = [firing.task_id for firing in firings if firing.task_id]
     shown = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
     tasks = list(Task.objects.filter(pk__in=task_ids).only(*shown))
@@ -278,6 +286,7 @@ def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str |
 
 
 def _refusal(firing: PlanFiring) -> str | None:
+    """Returns the code and message with which the firing's task was refused, if it was."""
     if firing.error is None:
         return None
     error = json.loads(firing.error)

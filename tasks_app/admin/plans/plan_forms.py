@@ -1,7 +1,10 @@
 """The forms that add and edit a plan, and the conversion between their values and a plan's definition.
 
-A *plan* submits a task on a schedule. Its *rules* say what happens if an earlier run is unfinished (`overlap`), and if
-runs were missed (`misfire`).
+A plan submits a task on a schedule. Its rules say what happens if an earlier run is unfinished (`overlap`), and if runs
+were missed (`misfire`).
+
+`values_of` fills the edit form from a stored definition, and `definition_of` turns a submitted form into a new one. The
+form does not show everything that the API can set, such as tags, so an edit copies those parts from the old definition.
 """
 
 import json
@@ -60,7 +63,8 @@ class PlanForm(ScheduleForm, ActionForm):
     """
 
     request: HttpRequest
-    # The edits of two operators are merged field by field. Editing one field of these groups counts as editing all.
+    # If another operator saves the plan while this form is open, the page merges the two edits field by field. Each of
+    # these groups is merged as a whole, so that one operator's cron expression does not get the other's time zone.
     edited_together = (tuple(ScheduleForm.base_fields), ("misfire", "catch_up_limit"))
     # Maps the field that a domain error names to the form field that shows the error.
     domain_fields: ClassVar[Mapping[str, str]] = {
@@ -139,7 +143,7 @@ class PlanForm(ScheduleForm, ActionForm):
         known = filter_by_tenant(self.request, Handler.objects.all(), "namespace_id")
         if self.target is not None:
             known = known.filter(namespace_id=self.target.namespace_id)
-        self.suggestions = suggest_handlers(self.fields["handler"], known)
+        self.suggestions = suggest_handlers(self.fields["handler"], known)  # The template offers these names.
 
     def clean(self) -> None:
         super().clean()
@@ -150,7 +154,6 @@ class PlanForm(ScheduleForm, ActionForm):
             if "handler" in data and data.get("handler_version") == "":
                 self._infer_handler_version(queue)
             self._check_celery_message()
-            # raises ValidationError if it is outside the namespace's range
             check_priority(data.get("priority"), queue.namespace)
 
     def _check_celery_message(self) -> None:
@@ -191,7 +194,7 @@ class PlanForm(ScheduleForm, ActionForm):
         return [self[name] for name in names if name in self.fields]
 
     def shows_optional_fields(self) -> bool:
-        """Returns whether an optional field has an error or differs from its default."""
+        """Returns whether an optional field has an error or differs from its default. If not, they start collapsed."""
         return any(
             bound.errors or bound.value() not in (None, "", bound.field.initial) for bound in self.optional_fields()
         )
@@ -231,7 +234,7 @@ class EditPlanForm(PlanForm):
 
 
 def values_of(definition: PlanDefinition) -> FormData:
-    """The cleaned values of a form that describes this definition."""
+    """Returns the definition as form values, in the same shape as a form's `cleaned_data`."""
     task = definition.task
     return {
         "kind": CRON if definition.interval_ms is None else INTERVAL,
@@ -249,7 +252,7 @@ def values_of(definition: PlanDefinition) -> FormData:
 
 
 def definition_of(data: FormData, current: PlanDefinition | None = None) -> PlanDefinition:
-    """The definition that a form describes. Whatever the form does not show is taken from `current`."""
+    """Builds a definition from a form's values. In an edit, `current` supplies whatever the form does not show."""
     if current is not None:
         before = values_of(current)
         data = {name: data.get(name, value) for name, value in before.items()}
@@ -262,7 +265,8 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
     task = _task_of(data, current)
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
     rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}
-    text = _json_object({"schedule": schedule, **rules}, task=_json_object(task, payload=data["payload"]))
+    task_json = _json_object(task, payload=data["payload"])
+    text = _json_object({"schedule": schedule, **rules}, task=task_json)
     # The definition goes through the API's parser, so that the same rules validate it.
     return read_definition(parse_document(text))
 
@@ -290,6 +294,9 @@ def _backoff_of(definition: PlanDefinition) -> dict[str, int]:
 
 
 def _json_object(values: Mapping[str, Any], **texts: str) -> str:
-    """A JSON object of the values that are not None. `texts` are JSON already, so a payload keeps its exact digits."""
+    """Encodes the `values` that are not None as a JSON object, with `texts` as further members.
+
+    `texts` are JSON already, and are inserted as they are. Decoding and encoding a payload could round its numbers.
+    """
     encoded = {name: json.dumps(value, ensure_ascii=False) for name, value in values.items() if value is not None}
     return "{" + ",".join(f'"{name}":{text}' for name, text in (encoded | texts).items()) + "}"

@@ -22,7 +22,7 @@ from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Plan
 
 CRON, INTERVAL = "cron", "interval"
-# By the last part of BadSchedule's message, which is English and comes mostly from cronsim.
+# Translated messages for a BadSchedule error. Each key is the end of its English message, which is mostly cronsim's.
 _CRON_ERRORS: Final = {
     "Bad minute": _("The minute field is not valid. Use 0 to 59."),
     "Bad hour": _("The hour field is not valid. Use 0 to 23."),
@@ -100,9 +100,9 @@ class ScheduleForm(forms.Form):
 
     def clean(self) -> None:
         is_interval = self.cleaned_data.get("kind") == INTERVAL
-        unused, needed = ["cron", "timezone"], ["interval_ms"]
-        if not is_interval:
-            unused, needed = needed, unused
+        cron_fields, interval_fields = ["cron", "timezone"], ["interval_ms"]
+        needed = interval_fields if is_interval else cron_fields
+        unused = cron_fields if is_interval else interval_fields
         for name in unused:  # The page hides these fields, so an error in them could not be corrected.
             self.errors.pop(name, None)
             self.cleaned_data[name] = None
@@ -124,7 +124,10 @@ class ScheduleForm(forms.Form):
 
 
 def preview(typed: Any, plan: Plan | None = None) -> dict[str, Any]:
-    """The context of `plan_times.html` for the schedule in a form's values. `plan` is the plan that is being edited."""
+    """Returns the context of `plan_times.html`: the next times of a schedule, or its errors.
+
+    `typed` has the raw values of the form's fields. `plan` is the plan that is being edited, if any.
+    """
     form = ScheduleForm(typed)
     if not form.is_valid():
         # The preview is shown while the operator types, so a field that is still empty is no error yet.

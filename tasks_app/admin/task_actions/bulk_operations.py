@@ -1,10 +1,8 @@
 """The list of bulk operations, and the page on which an operator follows, stops and resumes one.
 
-`bulk_selection.py` and `resolve_selection.py` store operations, and the servers run them. A large operation is stored
-in several rows, its *parts* (see `domain/operators/bulk.py`). The first part stands for it on these pages.
-
-In a `Progress`, each of the `selected` tasks is `done`, `refused` (which the pages call "skipped") or `remaining`.
-`left_out` counts the matches that were not selected, because there were too many. A *step* is one batch of tasks.
+`bulk_selection.py` and `resolve_selection.py` store an operation, and the servers then run it in batches of tasks. A
+large operation is stored in several `BulkOperation` rows, its *parts* (see `domain/operators/bulk.py`). These pages
+list only the first part, and show the totals of all parts, which `bulk.Progress` adds up.
 """
 
 from typing import Any, Final
@@ -32,7 +30,7 @@ from tasks_app.ids import is_id
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import BulkOperation, BulkVerb
 
-UNATTENDED_SECONDS: Final = 30  # without a step for this long, the page says that no server runs the operation
+UNATTENDED_SECONDS: Final = 30  # if a batch is this late, the page says that no server runs the operation
 RESULTS_PER_PAGE: Final = 50
 TITLES: Final = {
     BulkVerb.REPLAY: _("Replay tasks"),
@@ -99,17 +97,22 @@ class BulkOperationAdmin(OrbitModelAdmin):
             operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
-        """Lists each operation once. A restricted operator sees their own, and those of their projects' users."""
+        """Returns the first part of each operation that the operator may see.
+
+        An operator who is restricted to some applications sees their own operations. They also see the operations of
+        users who have signed in through the Django admin site of one of those applications.
+        """
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
         # `form_key` identifies the form that stored the operation. If there are several parts, it ends in the part's
         # number.
         is_first_part = ~Q(form_key__contains=bulk.PART_SEPARATOR) | Q(form_key__endswith=bulk.FIRST_PART_SUFFIX)
         rows = rows.filter(is_first_part).defer("selection", "results")
-        own = application_ids(request)  # None if the operator is not restricted
-        if own is None:
+        own_applications = application_ids(request)  # None if the operator is not restricted
+        if own_applications is None:
             return rows
         # `run_application_id` is the application of the project user on whose behalf the operation runs.
-        return rows.filter(Q(actor=operator_of_request(request).name) | Q(run_application_id__in=sorted(own)))
+        is_own = Q(actor=operator_of_request(request).name)
+        return rows.filter(is_own | Q(run_application_id__in=sorted(own_applications)))
 
     def panel(self, target: BulkOperation, operator: Operator) -> dict[str, Any]:
         verb = BulkVerb(target.verb)
@@ -144,6 +147,10 @@ class BulkOperationAdmin(OrbitModelAdmin):
 
 
 def _summary(progress: bulk.Progress) -> dict[str, Any]:
+    """Returns the context that shows an operation's status and counts.
+
+    Each of the `selected` tasks is `done`, `refused` (which the pages call "skipped") or `remaining`.
+    """
     return {
         "progress": progress,
         "operation": progress.operation,
@@ -163,6 +170,7 @@ def _status(progress: bulk.Progress) -> str:
     elif progress.remaining:
         tone, label = "warning", _("Stopped")
     else:
+        # `left_out` counts the matching tasks that were not selected, because there were too many.
         has_missed_tasks = progress.refused or progress.operation.left_out
         tone = "warning" if has_missed_tasks else "success"
         label = _("Completed")
@@ -188,8 +196,8 @@ def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, An
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD))
     # `results` maps task IDs to results. Tasks that retention has deleted are missing from `tasks`.
     tasks = bulk.columns_of(list(results), "task_id", "handler__handler", start)
-    shown = {task_id: calls.call(handler, payload) for task_id, handler, payload in tasks}
-    rows = [(task_id, shown.get(task_id), _translated(result)) for task_id, result in results.items()]
+    call_texts = {task_id: calls.call(handler, payload) for task_id, handler, payload in tasks}
+    rows = [(task_id, call_texts.get(task_id), _translated(result)) for task_id, result in results.items()]
     return {"only_refused": only_refused, "page": page, "rows": rows}
 
 

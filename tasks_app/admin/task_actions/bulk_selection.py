@@ -1,11 +1,15 @@
 """The confirmation page for replaying, dismissing, canceling or running all tasks that match the task list's filters.
 
-Its form carries the selection, signed. A small selection is the list of task IDs. A large one is the filter and the
-time at which the page was rendered. The POST stores a bulk operation, which the servers then run.
+The action must affect only the tasks that the operator has reviewed, although tasks keep arriving and changing. So the
+GET records a `Selection`, and signs it into a hidden field of the form:
 
-An *action* is the name in the page's URL, and a *verb* is what the operation does. Two actions share the verb RUN_NOW:
-one includes *delayed* tasks, which are scheduled for later and have never started, and the other leaves them out. A
-task's *revision* lets the operation notice that the task has changed since it was selected.
+- A small selection lists each task's ID and revision. The revision reveals whether the task has changed since.
+- A large selection has only the list's query string, and the time at which the page was rendered.
+
+The POST checks the signature and stores a bulk operation, which the servers then run.
+
+The page's URL names an action, which `_VERBS` maps to the operation's verb. "Run now" has two URLs. One includes the
+*delayed* tasks, which are scheduled for later and have never started, and the other leaves them out.
 """
 
 import uuid
@@ -83,6 +87,10 @@ class Selection(NamedTuple):
     search_mode: str | None = None  # how the search term of a large selection was interpreted
     listed_by: str | None = None  # the query string that a small selection was listed with
 
+    @property
+    def is_large(self) -> bool:
+        return self.query is not None
+
 
 class BulkForm(forms.Form):
     """Asks for the reason of a bulk action, and for the options that its verb has."""
@@ -113,7 +121,11 @@ class BulkForm(forms.Form):
 
 
 class BulkSelectionPages(OrbitModelAdmin):
-    """Adds bulk actions to the task admin."""
+    """Adds bulk actions to the task admin.
+
+    The `…_selected` methods are the entries of the list's action menu. Django offers an entry with
+    `permissions=["x"]` only if `has_x_permission` returns True.
+    """
 
     @admin.action(description=_("Replay selected tasks"), permissions=["replay_many"])
     def replay_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
@@ -144,7 +156,11 @@ class BulkSelectionPages(OrbitModelAdmin):
         return operator_of_request(request).may(Right.CANCEL_MANY)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Task]:
-        """Restricts a confirmation page by queue, not by namespace, so that an index alone can count a backlog."""
+        """Returns the tasks of the operator's tenants.
+
+        Other pages restrict tasks by namespace. A confirmation page restricts them by queue, because the indexes of
+        states begin with the queue. The database can then count a large backlog without reading the tasks' rows.
+        """
         is_confirmation = request.resolver_match is not None and request.resolver_match.url_name == _CONFIRMATION
         if is_confirmation and application_ids(request) is not None:
             return Task.objects.filter(queue_id__in=_queue_ids(request))
@@ -171,14 +187,15 @@ class BulkSelectionPages(OrbitModelAdmin):
             return self._select(request, listing, verb)
         except signing.BadSignature:
             raise PermissionDenied from None
-        is_same_filter = selection.query in (None, request.GET.urlencode())
+        # A large selection is read again with this request's filters, so they must be the ones that were signed.
+        is_same_filter = not selection.is_large or selection.query == request.GET.urlencode()
         if (selection.user, selection.verb) != (operator.name, verb.value) or not is_same_filter:
             raise PermissionDenied
         form = BulkForm(request.POST, verb=verb)
         if form.is_valid():
             try:
                 bulk_id = self._store(request, listing, selection, form)
-                if bulk_id is None:
+                if bulk_id is None:  # No task was left to cancel, so there is no operation to show.
                     return redirect(f"{self.address('changelist')}?{request.GET.urlencode()}")
                 return redirect("admin:tasks_app_bulk_operation", bulk_id)
             except IdempotencyConflict:
@@ -213,11 +230,12 @@ class BulkSelectionPages(OrbitModelAdmin):
         Each branch filters by namespace or queue, so that the query can use an index that begins with that column.
         """
         states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
-        # If the list is filtered by a tag that many tasks have, `candidates` is set. It narrows the query to the IDs of
-        # that tag's tasks in these states, unless there are too many.
+        # `candidates` is set if the list is filtered by a tag that many tasks have. Often only a few of those tasks are
+        # in `states`. `in_states` then names their IDs, which makes the query faster without changing its result.
         narrowed = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
         listed = listing.queryset.filter(narrowed).order_by()
-        if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):
+        replays_dead_letters = verb is BulkVerb.REPLAY and bool(request.GET.get("attention"))
+        if verb is BulkVerb.DISMISS or replays_dead_letters:
             # "DEAD" marks the dead letters: failed tasks that were neither replayed nor dismissed.
             return listed.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
         if verb is BulkVerb.RUN_NOW:
@@ -239,26 +257,28 @@ class BulkSelectionPages(OrbitModelAdmin):
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
         if verb is BulkVerb.REPLAY:
             tasks = tasks.exclude(dismissed_at__gt=rendered_at)
-        # A search that no longer finds anything tries its next mode, whose matches the operator has not seen.
+        # A search tries its term as an ID, then as a handler, and so on, until one of these modes finds something. If
+        # another mode applies now than when the page was rendered, the operator has not seen its matches.
         return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
 
     def _store(
         self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
     ) -> str | None:
-        """Stores the confirmed operation and returns its ID, or None if a cancel spares every selected task.
+        """Stores the confirmed operation and returns its ID, or None if `_store_cancel_by_filter` leaves out all tasks.
 
         An operation covers at most `bulk.SELECTED_MAX` tasks, and `left_out` counts the matches beyond those.
         """
         revisions, left_out = selection.revisions, 0
-        if selection.query is not None:
+        if selection.is_large:
             tasks = self._large_selection(request, listing, selection)
             revisions = list(tasks.order_by("task_id").values_list("task_id", "revision")[: bulk.SELECTED_MAX])
             if len(revisions) == bulk.SELECTED_MAX:
                 last_id, _revision = revisions[-1]
                 left_out = tasks.filter(task_id__gt=last_id).count()
-        # `covers_outboxes` says whether every filter can also be checked on a task that arrives later.
-        is_whole_list = request.GET.urlencode() in (selection.query, selection.listed_by)
-        if form.verb is BulkVerb.CANCEL and is_whole_list and covers_outboxes(request):
+        # A cancel also applies to matching calls that are still in outboxes, under two conditions. This request has the
+        # filters that the operator reviewed, and every filter can be checked when a task arrives (`covers_outboxes`).
+        has_reviewed_filters = request.GET.urlencode() in (selection.query, selection.listed_by)
+        if form.verb is BulkVerb.CANCEL and has_reviewed_filters and covers_outboxes(request):
             return _store_cancel_by_filter(request, selection, form, dict(revisions), left_out)
         return _store_operation(request, selection, form, dict(revisions), left_out)
 
@@ -273,7 +293,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             columns += ["error_code", *_RISK_COLUMNS]
         task_ids = [task_id for task_id, _revision in selection.revisions]
         rows, samples = read_selected(request, task_ids, *columns)
-        if selection.query is None:
+        if not selection.is_large:
             counts = Counter(rows)
         else:
             # Unlike `_large_selection`, this ignores when the page was rendered, so that an index alone can count.
@@ -324,17 +344,18 @@ def _store_cancel_by_filter(
 ) -> str | None:
     """Stores a cancel of the selected tasks, and a standing cancel for the matching calls that are still in outboxes.
 
-    It spares the `on_failure` and `on_settled` tasks that were submitted because a matching task was canceled, so that
-    repeating a cancel does not stop them. If that leaves no task, it stores only the standing cancel and returns None.
+    Canceling a task can submit its `on_failure` or `on_settled` task, which may match the same filters. Such follow-up
+    tasks are left out, because a repeated cancel would otherwise stop the reaction to the first one.
+
+    Returns the operation's ID. If all selected tasks are left out, it stores only the standing cancel and returns None.
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
-    # `order` is the standing cancel, and `namespaces` are those in which it applies.
-    namespaces, order = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
-    spared = caused_by_cancel(namespaces, order.criteria, list(revisions))
+    namespaces, standing_cancel = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
+    spared = caused_by_cancel(namespaces, standing_cancel.criteria, list(revisions))
     remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in spared}
     are_all_spared = bool(spared) and not remaining
     bulk_id = None if are_all_spared else _store_operation(request, selection, form, remaining, left_out)
-    standing_cancels.store(namespaces, order)
+    standing_cancels.store(namespaces, standing_cancel)
     if spared:
         message = ngettext(
             "%(count)s task was left out because it runs in response to a canceled task. To cancel it, select its row.",
@@ -349,7 +370,10 @@ def _store_cancel_by_filter(
 def read_selected(
     request: HttpRequest, task_ids: list[str], *columns: str
 ) -> tuple[list[tuple[Any, ...]], list[tuple[str, str]]]:
-    """Returns `columns` of every task, and the IDs and calls of the first ones. The same statements read both."""
+    """Returns a tuple of `columns` for every task, and the samples that the confirmation page lists.
+
+    The samples are the first `SAMPLES_SHOWN` tasks, each as its ID and the text of its call.
+    """
     first_ids = task_ids[:SAMPLES_SHOWN]
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD), among=first_ids)
     rows: list[tuple[Any, ...]] = []
@@ -384,9 +408,10 @@ def _queue_ids(request: HttpRequest) -> list[str]:
 
 
 def _without_risks(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any, ...]], int, int]:
-    """Merges groups that differ only in `_RISK_COLUMNS`.
+    """Removes `_RISK_COLUMNS` from the end of each group's key, and counts the tasks that are risky to replay.
 
-    Also counts the tasks with an interrupted step, and those that have run without being safe to retry.
+    Returns the merged groups, the number of tasks with an interrupted step, and the number of tasks that have run
+    although they are not safe to retry.
     """
     groups: Counter[tuple[Any, ...]] = Counter()
     interrupted = unsafe = 0

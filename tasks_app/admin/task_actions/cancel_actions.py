@@ -1,8 +1,10 @@
 """Actions that cancel a task, its unfinished descendants, or both.
 
-`count_unfinished` counts a task's descendants at any depth. Its result has those that are `cancelable`, those that are
-`unknown` and so cannot be canceled, and `is_complete`, which is False if there were too many to count. A *flow* is the
-task that stands for a chain, a group or a chord, and its *parts* are its children.
+Canceling a task leaves its children running, unless the operator chooses otherwise. So the form counts the unfinished
+descendants and asks, and the result warns about any that remain. The count stops at a limit, so it may be incomplete.
+UNKNOWN descendants are counted separately, because they cannot be canceled.
+
+A *flow* is the task that stands for a chain, a group or a chord. Its children, or parts, are always canceled with it.
 """
 
 from django.utils.translation import gettext, ngettext
@@ -104,19 +106,20 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     """Cancels the task, and warns about the descendants that stay unfinished."""
     principal = allowed(operator, Right.CANCEL, task)
     scope = Scope.TREE if data.get("children") == CANCEL_CHILDREN else Scope.TASK
-    # `count` is the number of descendants that were canceled too. `guarded` adds the actor, and the revision that the
-    # form showed, so that the cancel is refused if the task has changed.
-    count = cancel_task(principal, task.pk, Cancel(reason=data["reason"], scope=scope, **guarded(operator, data)))
+    # `guarded` adds the actor and the revision that the form showed. The cancel is refused if the task has changed.
+    cancel = Cancel(reason=data["reason"], scope=scope, **guarded(operator, data))
+    descendants_canceled = cancel_task(principal, task.pk, cancel)
     found = count_unfinished(task.pk)
     keeps_children = scope is Scope.TASK and not children.is_flow(principal.namespace_id, task.pk)
-    left = _describe(found) if keeps_children and _may_have_children(found) else _unknown_note(found)
+    warning = _describe(found) if keeps_children and _may_have_children(found) else _unknown_note(found)
     results = {
         TaskState.CANCELED.value: _("The task was canceled."),
         TaskState.UNKNOWN.value: _("The task will be canceled unless its work has already taken effect."),
     }
     state = Task.objects.values_list("state", flat=True).get(task_id=task.pk)
     result = results.get(state, _("The worker was asked to stop the task."))
-    return Outcome(sentences(result, _children_canceled(count) if count else None, left), is_warning=left is not None)
+    children_note = _children_canceled(descendants_canceled) if descendants_canceled else None
+    return Outcome(sentences(result, children_note, warning), is_warning=warning is not None)
 
 
 def _can_cancel_only_children(task: Task) -> bool:
@@ -142,7 +145,7 @@ class CancelChildrenForm(ReasonForm):
 )
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
-    # `spares_root` leaves the task itself alone. `count` is the number of descendants that were canceled.
-    count = cancel_task(principal, task.pk, Cancel(operator.actor, data["reason"], Scope.TREE, spares_root=True))
-    left = _unknown_note(count_unfinished(task.pk))
-    return Outcome(sentences(_children_canceled(count), left), is_warning=left is not None)
+    only_descendants = Cancel(operator.actor, data["reason"], Scope.TREE, spares_root=True)
+    descendants_canceled = cancel_task(principal, task.pk, only_descendants)
+    warning = _unknown_note(count_unfinished(task.pk))
+    return Outcome(sentences(_children_canceled(descendants_canceled), warning), is_warning=warning is not None)

@@ -26,7 +26,7 @@ def includes_delayed(request: HttpRequest) -> bool:
 
 def delayed_summary(request: HttpRequest, scheduled: QuerySet[Task], *, groups_max: int) -> dict[str, Any]:
     """Returns the number and due times of the delayed tasks by handler, and the URL of the other choice."""
-    by_handler = scheduled.filter(IS_DELAYED).values_list("handler__handler")
+    by_handler = scheduled.filter(IS_DELAYED).values_list("handler__handler")  # the name in the `Handler` row
     counted = by_handler.annotate(tasks=Count("*"), first=Min("available_at"), last=Max("available_at"))
     groups = [
         {"handler": handler, "tasks": tasks, "first": relative_time(first), "last": relative_time(last)}

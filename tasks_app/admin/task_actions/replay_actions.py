@@ -1,8 +1,10 @@
 """Actions for a task that ended without success: run it again as a new task, or dismiss it.
 
-In the actions, `allowed` checks the operator's permission and tenant, and returns the principal as which the domain is
-called. `data["key"]` is generated for each form, so that sending a form twice creates one task. `seen` returns the
-state that must not change while a form is open.
+Retry takes one click. It delays the new task by a few seconds, during which Undo can cancel it. Replay first asks which
+recorded steps to keep. "Edit and replay" also changes the payload, and "Correct signal" changes a received signal.
+
+Each action calls the domain with the principal that `allowed` returns after checking the operator's permission and
+tenant. `data["key"]` is generated for each form, so that sending a form twice creates one task.
 """
 
 from dataclasses import dataclass
@@ -41,8 +43,8 @@ class EditingReplay(AdminAction):
 def _is_replayable(task: Task) -> bool:
     """Returns whether the task ended without success, has not been replayed, and still has its payload.
 
-    Undo cancels the new task of a replay, and makes the original replayable again. That canceled task is excluded,
-    because replaying both would do the work twice.
+    A replay that was undone is not replayable. If A was retried as B and Undo canceled B, then A can be replayed again.
+    Replaying B too would do the work twice.
     """
     return not (task.replayed_as or task.erased_at) and task.state in REPLAYABLE and not replays.was_undone(task)
 
@@ -65,6 +67,7 @@ def _retry(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 
 def _can_be_undone(task: Task) -> bool:
+    """Returns whether this failed task has a replay that has never started."""
     replay = Task.objects.filter(task_id=task.replayed_as, state__in=sorted(NOT_STARTED), attempts=0)
     return task.state == TaskState.FAILED and task.replayed_as is not None and replay.exists()
 
@@ -100,14 +103,15 @@ def _replay(
     operator: Operator, task: Task, data: FormData, payload: str | None = None, signal: SignalCorrection | None = None
 ) -> Outcome:
     """Creates the new task for all three replay forms. `payload` or `signal` replaces the original's, if given."""
-    steps = data.get("steps")  # None if the form did not ask, and then the steps are kept
+    step_choice = data.get("steps")  # None if the form did not ask
+    keeps_steps = step_choice != StepChoice.START_OVER
     receipt = replays.replay(
         allowed(operator, Right.REPLAY, task),
         task.pk,
         key=data["key"],
         priority=data.get("priority"),
-        steps=steps != StepChoice.START_OVER,
-        edits=Edits(payload, signal, rerun_repeatable=steps == StepChoice.RERUN_REPEATABLE),
+        steps=keeps_steps,
+        edits=Edits(payload, signal, rerun_repeatable=step_choice == StepChoice.RERUN_REPEATABLE),
         reason=data["reason"],
         actor=operator.actor,
     )
@@ -126,6 +130,16 @@ def _correct_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     return _replay(operator, task, data, signal=SignalCorrection(data["signal"], data["payload"]))
 
 
+def _has_editable_payload(task: Task) -> bool:
+    """Returns whether the task is replayable, and the form may show its whole payload."""
+    return _is_replayable(task) and not task.is_sensitive and not hides_arguments(task.payload)
+
+
+def _has_correctable_signal(task: Task) -> bool:
+    """Returns whether the task is replayable, and has received a signal or timed out waiting for one."""
+    return _is_replayable(task) and task.steps != Steps.NONE and bool(Records(task.pk).signals())
+
+
 # These two are not added with the decorator, because they are of a subclass of `AdminAction`.
 ACTIONS += [
     EditingReplay(
@@ -135,7 +149,7 @@ ACTIONS += [
         right=Right.SUBMIT_TASK,
         run=_edit_and_replay,
         form=EditAndReplayForm,
-        applies_to=lambda task: _is_replayable(task) and not task.is_sensitive and not hides_arguments(task.payload),
+        applies_to=_has_editable_payload,
         seen=seen_state,
     ),
     EditingReplay(
@@ -148,7 +162,7 @@ ACTIONS += [
         right=Right.RECONCILE,
         run=_correct_signal,
         form=CorrectSignalForm,
-        applies_to=lambda task: _is_replayable(task) and task.steps != Steps.NONE and bool(Records(task.pk).signals()),
+        applies_to=_has_correctable_signal,
         seen=seen_state,
     ),
 ]

@@ -1,8 +1,11 @@
 """Forms of the replay actions. Each one says which recorded steps the new task skips and which it runs again.
 
-`Records` are a task's completed steps and received signals. A *once-only* step must not run twice, and a *repeatable*
-one may. The base class `ReasonForm` has the field `reason`, sets `target` to the task and calls `prepare`. The page
-shows `caution` as a warning above the form.
+A replay normally inherits the original's completed steps and received signals (its `Records`), and does not repeat that
+work. The operator may instead run the repeatable steps again, or start over. Starting over also repeats the once-only
+steps, such as a payment, so it needs a confirmation.
+
+The base class sets `target` to the task and calls `prepare`, in which each form removes the fields that do not apply.
+The page shows `caution` as a warning above the form.
 """
 
 from collections.abc import Sequence
@@ -84,7 +87,7 @@ class ReplayForm(ReasonForm):
 
     # The first two fields exist only in `EditAndReplayForm`.
     field_order = ("payload", "other_format", "steps", "checked", "priority", "reason")
-    preselects_steps: ClassVar[bool] = True
+    preselects_steps: ClassVar[bool] = True  # whether "Keep them" is chosen at first; if not, the operator must choose
 
     steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
     checked = forms.BooleanField(
@@ -96,8 +99,8 @@ class ReplayForm(ReasonForm):
 
     def prepare(self) -> None:
         self.caution = _caution(self.target)
-        keeps = _("Leave empty to keep the priority %(priority)s.")
-        self.fields["priority"].help_text = keeps % {"priority": self.target.priority}
+        priority_help = _("Leave empty to keep the priority %(priority)s.")
+        self.fields["priority"].help_text = priority_help % {"priority": self.target.priority}
         records = Records(self.target.pk)
         if repeated := _repeated_by_starting_over(records):
             self.fields["checked"].help_text = repeated
@@ -136,7 +139,10 @@ class ReplayForm(ReasonForm):
 
 
 def _call_format(payload: str) -> dict[str, str] | None:
-    """The JSON type of each member, if the payload holds the arguments of a Django task or an App task."""
+    """Returns the JSON type of each of the payload's members, such as `{"args": "array", "kwargs": "object"}`.
+
+    Returns None unless the payload has those two members, as the call of a Django task or an App task does.
+    """
     document = parse_document(payload)
     members = document.members() if document.kind == "object" else {}
     kinds = {name: member.kind for name, member in members.items()}
@@ -162,8 +168,8 @@ class EditAndReplayForm(ReplayForm):
         if self.target.unique_key is not None:
             payload = self.fields["payload"]
             payload.help_text = sentences(payload.help_text, fields.UniqueKey.removal_notice)
-        # The checkbox appears only after a payload in another format was submitted. `clean` removes it in all other
-        # cases.
+        # The checkbox `other_format` appears only when a submitted payload has another format than the original. So a
+        # new form lacks it, and `clean` removes it from a submitted form that does not need it.
         if not self.is_bound:
             del self.fields["other_format"]
 
@@ -225,20 +231,27 @@ class CorrectSignalForm(ReasonForm):
         if once_only := records.once_only():
             note = _("Once-only steps that do not run again: %(names)s.")
             self.fields["correction"].help_text = note % {"names": _names(once_only)}
-        first = next(iter(signals), None)
-        later = [] if first is None else records.repeatable(after_signal=first)
-        if not later:
-            del self.fields["steps"]
-        elif len(signals) == 1:
-            self.fields["steps"].help_text = _("Affected steps: %(names)s.") % {"names": _names(later)}
-        else:
-            note = _("After the first signal: %(names)s. Only those after the selected signal are affected.")
-            self.fields["steps"].help_text = note % {"names": _names(later)}
+        self._prepare_steps(records, list(signals))
         if len(signals) == 1:
             self.initial.setdefault("payload", next(iter(signals.values())))
         self._signals = signals
 
+    def _prepare_steps(self, records: Records, signal_names: Sequence[str]) -> None:
+        """Names the repeatable steps that may have used a wrong signal, or removes the question if there are none.
+
+        The operator has not chosen a signal yet, so this names the steps that completed after the oldest one.
+        """
+        affected = records.repeatable(after_signal=signal_names[0]) if signal_names else []
+        if not affected:
+            del self.fields["steps"]
+        elif len(signal_names) == 1:
+            self.fields["steps"].help_text = _("Affected steps: %(names)s.") % {"names": _names(affected)}
+        else:
+            note = _("After the first signal: %(names)s. Only those after the selected signal are affected.")
+            self.fields["steps"].help_text = note % {"names": _names(affected)}
+
     def clean(self) -> dict[str, Any]:
+        """Requires a changed payload, or sets the payload to None, which makes the new task wait for the signal."""
         data = self.cleaned_data
         if data.get("correction") == Correction.WAIT_AGAIN:
             self.errors.pop("payload", None)  # The field is prefilled, and this choice does not use it.

@@ -1,6 +1,7 @@
 """The confirmation page for resolving the UNKNOWN tasks that match the task list's filters.
 
-Its form carries the revision of every task that it showed, signed, so the decision covers no other task or attempt.
+The decision must cover only the tasks that the operator has reviewed, and only their current attempts. So the GET signs
+the ID and revision of each task into a hidden field of the form, and a task that has changed since is skipped.
 The POST stores a bulk operation (see `bulk_operations.py`).
 
 An *open* step is one that began and was interrupted, so that it may or may not have taken effect.
@@ -82,6 +83,7 @@ class ResolveManyForm(forms.Form):
         if selection.automatic:
             label = _("Also decide the tasks that Orbit is still resolving automatically (%(count)d)")
             self.fields["automatic"].label = label % {"count": len(selection.automatic)}
+            # If no task waits for an operator, an unchecked box would leave nothing to decide.
             self.fields["automatic"].required = not selection.waiting
         else:
             del self.fields["automatic"]

@@ -132,6 +132,7 @@ class SubmitForm(CreateForm):
         self.fields["max_attempts"].widget.attrs["placeholder"] = limits.RETRY_ATTEMPTS_DEFAULT
         self.fields["payload_version"].widget.attrs["placeholder"] = DEFAULT_VERSION
         queues = Queue.objects.filter(deleted_at=None)
+        # The template reads `has_queues` and `suggestions`.
         self.has_queues = filter_by_tenant(self.request, queues, "application_id").exists()
         known = filter_by_tenant(self.request, Handler.objects.all(), "namespace_id")
         self.suggestions = suggest_handlers(self.fields["handler"], known)
@@ -139,7 +140,7 @@ class SubmitForm(CreateForm):
     def clean_idempotency_key(self) -> str:
         key: str = self.cleaned_data["idempotency_key"]
         try:
-            return key and check_idempotency_key([key])
+            return check_idempotency_key([key]) if key else key
         except InvalidArgument as error:
             rule = _("Use at most %(limit)s ASCII letters, digits and punctuation marks, without spaces.")
             raise forms.ValidationError(rule % {"limit": limits.REQUEST_HEADER_KEY_LENGTH_MAX}) from error

@@ -31,7 +31,11 @@ _CELERY_REFERENCE_LENGTH: Final = 32  # the length of the task's reference, whic
 
 
 class BoundedJson(fields.Json):
-    """JSON within the limits of the HTTP API, where the value is nested `level` levels deep in a request."""
+    """A JSON field that has the same limits of size and depth as the HTTP API.
+
+    The API limits the depth of a whole request. `level` says how deep this value would be nested in such a request, and
+    is subtracted from that limit.
+    """
 
     def __init__(self, *, bytes_max: int, level: int = 1, rows: int = 3, **kwargs: Any) -> None:
         attrs = {"rows": rows, "spellcheck": "false", "class": "orbit-mono"}
@@ -40,9 +44,10 @@ class BoundedJson(fields.Json):
         self._stored: str | None = None
 
     def edit(self, stored: str, *, shown: str | None = None) -> str:
-        """Makes the field edit a stored document, and returns its initial value: `shown` or the document, indented.
+        """Remembers the stored document that the field edits, and returns the field's initial text, indented.
 
-        A document that would exceed the size limit if indented is returned as it is, so that the form can be submitted.
+        That text is `shown` if it is given, and otherwise `stored`. It is not indented if it would then exceed the size
+        limit, so that the form can still be submitted.
         """
         self._stored = stored
         text = stored if shown is None else shown
@@ -67,20 +72,24 @@ class BoundedJson(fields.Json):
         return text
 
     def _without_indentation(self, text: str) -> str:
-        """Undoes the indentation of `edit`. A text that differs from the stored one only in whitespace is unchanged."""
+        """Removes the indentation that `edit` has added.
+
+        If only whitespace differs, it returns the stored text itself, so that the document counts as not edited.
+        """
         if self._stored is None:
             return text
         compacted = compact(text)
         if compacted == compact(self._stored):
             return self._stored
-        # Lists and searches recognize a Celery message by a piece of its compact text.
+        # An indented text must be compacted, because lists and searches recognize a Celery message by a piece of its
+        # compact text. A text on one line is kept as the operator typed it.
         return compacted if "\n" in text else text
 
 
 def indent_stored_json(form: forms.Form, name: str, stored: str) -> None:
-    """Shows a stored document indented in the form's `BoundedJson` field, unless the field has another initial value.
+    """Fills the form's `BoundedJson` field `name` with a stored document, indented.
 
-    It has one if the form is shown again with the operator's edits. That value is indented too.
+    A form that is shown again already has the operator's edits as its initial value. Those are indented instead.
     """
     field = cast(BoundedJson, form.fields[name])
     form.initial[name] = field.edit(stored, shown=form.initial.get(name))
@@ -133,7 +142,7 @@ def seen_state(task: Task) -> str:
 
 
 def seen_corrections(data: FormData) -> int:
-    """The number of step corrections in the form's `seen_state`."""
+    """Returns the number of step corrections that `seen_state` recorded when the form was rendered."""
     found = re.search(r"corrected (\d+)", data["seen"])
     return int(found[1]) if found else 0
 

@@ -30,16 +30,17 @@ def cancellation(task: Task, children: Children) -> Cancellation | None:
     newest_first = events.order_by("-revision").values_list("data", flat=True)
     reasons = (json.loads(data or "{}").get("reason") for data in newest_first)
     reason = next(filter(None, reasons), None)
-    if not children.counts.keys() <= FINAL_STATES:  # `counts` has the states of the direct children.
-        return Cancellation(reason, True)
-    # All direct children have finished, but their own descendants may not have.
+    if any(state not in FINAL_STATES for state in children.counts):
+        return Cancellation(reason, has_unfinished_children=True)
+    # All direct children have finished, but their own descendants may not have. `cancelable` counts those that are
+    # waiting or running. It leaves out UNKNOWN ones, which a cancel cannot stop.
     return Cancellation(reason, children.total > 0 and count_unfinished(task.task_id).cancelable > 0)
 
 
 def failed_child_address(task: Task, children: Children) -> str | None:
     """Returns the URL of the failed child to retry before this task, if any.
 
-    A replay is checked even without children of its own, because it can inherit those of its original.
+    A replay can inherit the children of its original, so it is checked even if it has submitted none itself.
     """
     if not is_dead_letter(task) or not (children.total or task.replayed_from):
         return None

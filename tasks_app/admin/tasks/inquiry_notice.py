@@ -23,8 +23,9 @@ def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
 
     Returns None if no worker has been or will be asked about the current unknown outcome.
     """
-    # An inquiry without `due_at` is over. If it still has `asked_at`, asking has left the outcome to an operator, and
-    # the page says so. An inquiry of the kind RESTORED, which follows a restore, is never shown once it is over.
+    # An inquiry without `due_at` is over, and is normally not shown. The exception is one that still has `asked_at`:
+    # Orbit has asked, and has left the outcome to an operator. That exception does not apply to the kind RESTORED,
+    # which is the inquiry after a restore from a backup.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:

@@ -21,6 +21,7 @@ _QUEUE_FILTER: Final = "queue__queue_id__exact"
 # URL parameter -> lookup on queues
 _OWNER_FILTERS: Final = {_NAMESPACE_FILTER: "namespace_id__in", _QUEUE_FILTER: "queue_id__in"}
 _TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
+# Each tab's label, and the URL parameters of the filters that it sets.
 _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
     (_("All"), {}),
     (_("Scheduled or waiting"), {"state__exact": TaskState.SCHEDULED}),
@@ -43,12 +44,12 @@ class Tab(NamedTuple):
 
 
 def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
-    """Returns the tabs. They keep the other filters, and have counts if an index exists for those."""
+    """Returns the tabs. Each tab's link replaces the current tab's URL parameters, and keeps all other filters."""
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
-    # In `get_query_string`, the value None removes a parameter. `kept` are the filters that every tab's link keeps.
+    # In `get_query_string`, the value None removes a parameter.
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
-    kept = change_list.get_filters_params().keys() - cleared.keys()
-    totals = _totals(request, change_list.query, kept)
+    other_filters = change_list.get_filters_params().keys() - cleared.keys()
+    totals = _totals(request, change_list.query, other_filters)
     return [
         Tab(label, change_list.get_query_string(cleared | params), params == current, total)
         for (label, params), total in zip(_TABS, totals, strict=True)
@@ -56,7 +57,11 @@ def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
 
 
 def _totals(request: HttpRequest, search: str, filters: Set[str]) -> Sequence[str | None]:
-    """Returns the `total` of each tab for a list with this search term and these filter parameters."""
+    """Returns the `total` of each tab for a list with this search term and these filter parameters.
+
+    Tabs have counts only where an index can supply them. That requires a list without a search. It may be filtered by
+    namespace and queue, or by namespace and tag.
+    """
     if search:
         return [None] * len(_TABS)
     tag = request.GET.get(TagFilter.parameter_name, "").strip()
@@ -64,7 +69,10 @@ def _totals(request: HttpRequest, search: str, filters: Set[str]) -> Sequence[st
         counts = tag_counts.of_tag(namespaces_with_tag(request, tag), tag)
         return [_tag_total(params, counts) for _label, params in _TABS]
 
-    queues = _listed_queues(request) if filters <= _OWNER_FILTERS.keys() else {}
+    has_only_owner_filters = filters <= _OWNER_FILTERS.keys()
+    if not has_only_owner_filters:
+        return [None] * len(_TABS)
+    queues = _listed_queues(request)
     totals = []
     for _label, params in _TABS:
         # The index of dead letters has no column for the queue, so it cannot count those of one queue.
@@ -90,7 +98,7 @@ def _tag_total(params: dict[str, str], counts: tag_counts.TagCounts) -> str:
 
 
 def _listed_queues(request: HttpRequest) -> dict[str, str]:
-    """Maps the ID of each queue that the list covers to that of its namespace."""
+    """Returns the queues that the list covers, as queue ID -> namespace ID."""
     chosen = {lookup: request.GET.getlist(name) for name, lookup in _OWNER_FILTERS.items() if name in request.GET}
     queues = filter_by_tenant(request, Queue.objects.filter(**chosen), "application_id")
     return dict(queues.values_list("queue_id", "namespace_id"))

@@ -1,8 +1,18 @@
 """Explains why a task is waiting: a full sentence for its page, and a short phrase for lists.
 
-A task is *suspended* if its own code waits for a signal, child tasks or the end of a sleep. A task's `Wait` row
-describes its latest wait, and counts only while its `attempt` is the task's latest. Snoozes and requested retries also
-have such a row. Every retry waits in the lane BACK_OFF.
+For a task's page, the domain finds the reason (a `Waiting`), and `sentence` words it. A list explains many tasks at
+once with `phrases`, which works out the reasons of SCHEDULED tasks here, in one query.
+
+A task is SCHEDULED for one of these reasons:
+
+- It is behind an earlier task of its sequence.
+- It waits for a retry, in the lane BACK_OFF.
+- It has snoozed, which uses the same lane.
+- It is delayed.
+- It is *suspended*: its own code waits for a signal, child tasks or the end of a sleep.
+
+The task's `Wait` row says what a suspended task waits for. A snooze or a requested retry also writes that row. The row
+stays after the wait has ended, so it applies only if its `attempt` is the task's latest.
 """
 
 import json
@@ -130,7 +140,8 @@ def _queue_position(detail: Mapping[str, Any]) -> str:
     If `scope` is "key", only the tasks with the same fairness key were counted. `more` means that the count reached its
     limit.
     """
-    if detail.get("scope") != "key":
+    counts_whole_queue = detail.get("scope") != "key"
+    if counts_whole_queue:
         if detail.get("more"):
             return _("More than %(ahead)s tasks are ahead of it in the queue.")
         return _("Tasks ahead of it in the queue: %(ahead)s.")

@@ -59,7 +59,7 @@ class Children:
         return sum(count for state, is_handled, count in self._groups if state == TaskState.FAILED and not is_handled)
 
     def most_urgent(self, limit: int) -> list[Task]:
-        return self._read(self.counts, 0, limit)
+        return self._read(self.counts, offset=0, limit=limit)
 
     def page(self, number: object, state: str | None) -> tuple[Any, list[Task]]:
         """Returns a page and its tasks, optionally of one state. Each task has `child_count` set."""
@@ -80,10 +80,13 @@ class Children:
         return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
 
     def _read(self, counts: dict[TaskState, int], offset: int, limit: int) -> list[Task]:
-        """Reads a slice of the children in the states of `counts`, one state after the other."""
+        """Reads `limit` children after skipping `offset`, in a list that is sorted by state as `counts` is.
+
+        Each state has its own query. For example, with 30 failed and 100 running children, the offset 50 skips all
+        failed children and the first 20 running ones.
+        """
         task_ids: list[str] = []
         for state, count in counts.items():
-            # `offset` is how many children remain to be skipped. A state with no more than that is skipped whole.
             wanted = min(count - offset, limit - len(task_ids))
             if wanted > 0:
                 rest = "AND t.state = %s ORDER BY c.child_id LIMIT %s OFFSET %s"

@@ -70,10 +70,18 @@ class TaskExport(OrbitModelAdmin):
         filters = _audited(request, change_list.scan.search_mode)
         record_task_export(operator, file_format=file_format, with_payloads=with_payloads, filters=filters)
         payload_columns = PAYLOAD_COLUMNS if with_payloads else ()
-        read = (*_STORED, "queue_id", "handler_id", "resource_id", "is_sensitive", *payload_columns, *_LAST_COLUMNS)
-        batches = change_list.batches(request, *read, size=_PAYLOAD_ROWS if with_payloads else None)
-        columns = (*COLUMNS, *payload_columns, *_LAST_COLUMNS)
-        return export.download(_rows(batches), columns, name="orbit-tasks", file_format=file_format)
+        task_columns = (
+            *_STORED,
+            "queue_id",
+            "handler_id",
+            "resource_id",
+            "is_sensitive",
+            *payload_columns,
+            *_LAST_COLUMNS,
+        )
+        batches = change_list.batches(request, *task_columns, size=_PAYLOAD_ROWS if with_payloads else None)
+        file_columns = (*COLUMNS, *payload_columns, *_LAST_COLUMNS)
+        return export.download(_rows(batches), file_columns, name="orbit-tasks", file_format=file_format)
 
 
 def _audited(request: HttpRequest, search_mode: str | None) -> dict[str, str]:
@@ -113,6 +121,9 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
 
 
 def _by_pk(model: Any, tasks: list[dict[str, Any]], reference: str, *columns: str) -> dict[Any, list[Any]]:
-    """Returns `columns`, by primary key, of the rows of `model` that the tasks' column `reference` points to."""
+    """Reads the rows of `model` that the tasks refer to, and returns them as primary key -> values of `columns`.
+
+    `reference` names the tasks' foreign key, such as "queue_id".
+    """
     rows = model.objects.filter(pk__in={task[reference] for task in tasks} - {None})
     return {pk: values for pk, *values in rows.values_list("pk", *columns)}

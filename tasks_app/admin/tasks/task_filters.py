@@ -1,12 +1,13 @@
 """Defines the filters of the task list.
 
-The table can be very large, so a list reads a limited number of rows for each page (see `lists/paging.py`). Besides
-returning its condition, a filter therefore tells the list where to look, if it can: `_in_index` names a part of an
-index, and `within_keys` a range of task IDs.
+The table can be very large, so a list *scans* it: each page checks its filters on a limited number of tasks, in the
+order of their IDs (see `lists/paging.py`). A scan could need many pages to reach a few old matches. Besides returning
+its condition, a filter therefore tells the list where to look, if it can:
 
-`mark_indexed` tells the list that the condition is cheap enough to need no scan. `search.INLINE_MAX` is the most rows
-that count as few. `search.span_of` returns the lowest and highest ID of some rows, or None if there are none or too
-many. IDs are ordered by time, and `id_floor` is the lowest ID that is possible at a time.
+- If one part of an index has all matches, `_in_index` makes the list read only that part.
+- If the condition names the matching IDs, `mark_indexed` makes the list skip the scan.
+- If all matches lie in a range of IDs, `within_keys` limits the scan to that range. IDs begin with their time, so a
+  range of creation times is also a range of IDs.
 """
 
 from abc import abstractmethod
@@ -83,7 +84,7 @@ def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
 
 
 def _has_many_entries(index: str, scope: Q) -> bool:
-    """Returns whether more than `INLINE_MAX` entries of the index meet `scope`."""
+    """Returns whether so many entries of the index meet `scope` that sorting them by ID for each page is too slow."""
     entries = using_index(Task.objects.filter(scope), index).order_by()
     return entries[: search.INLINE_MAX + 1].count() > search.INLINE_MAX
 
@@ -155,8 +156,8 @@ def _retrying(request: HttpRequest) -> Q:
     if len(task_ids) <= search.INLINE_MAX:
         mark_indexed(request)
         return Q(retrying, pk__in=task_ids)
-    if span := search.span_of(tasks):
-        return _in_index(request, "task_to_claim", entries) & within_keys(request, Q(pk__range=span))
+    if id_range := search.span_of(tasks):  # None if there are too many tasks to find the lowest and highest ID
+        return _in_index(request, "task_to_claim", entries) & within_keys(request, Q(pk__range=id_range))
     return retrying  # There are too many to sort, so the list scans.
 
 
@@ -226,8 +227,10 @@ class FairnessKeyFilter(NameFilter):
             return _in_index(request, _KEY_INDEX, of_key)
         # The index does not sort by ID, so the list scans. The key's tasks may all be old, so the scan is limited to
         # their range of IDs.
-        span = search.span_of(using_index(Task.objects.filter(of_key), _KEY_INDEX))
-        return Q(fairness_key=name) & (Q() if span is None else within_keys(request, Q(pk__range=span)))
+        id_range = search.span_of(using_index(Task.objects.filter(of_key), _KEY_INDEX))
+        if id_range is None:  # There are too many tasks to find the lowest and highest ID.
+            return Q(fairness_key=name)
+        return Q(fairness_key=name) & within_keys(request, Q(pk__range=id_range))
 
 
 def tasks_with_fairness_key(request: HttpRequest, key: str) -> QuerySet[Task]:
@@ -256,6 +259,7 @@ class _TimeFilter(NameFilter):
     """A field for a date and time, which subclasses turn into one end of a range."""
 
     def choices(self, changelist: Any) -> Iterator[dict[str, Any]]:
+        """Turns the text field into a date picker that names the time zone. Django calls this to render the filter."""
         for choice in super().choices(changelist):
             field: forms.Field = choice["form"].fields[self.parameter_name]
             field.label = f"{self.title} ({timezone.get_current_timezone_name()})"
@@ -270,7 +274,8 @@ class _TimeFilter(NameFilter):
         return self.bound(request, at_us)
 
     @abstractmethod
-    def bound(self, request: HttpRequest, at_us: int) -> Q: ...
+    def bound(self, request: HttpRequest, at_us: int) -> Q:
+        """Returns the condition for the time that the operator has entered."""
 
 
 class CreatedFromFilter(_TimeFilter):
@@ -290,6 +295,7 @@ class CreatedBeforeFilter(_TimeFilter):
 
 
 def _created_from(request: HttpRequest, at_us: int) -> Q:
+    """Returns the condition for tasks created since `at_us`. `id_floor` is the lowest possible ID at that time."""
     return within_keys(request, Q(pk__gte=id_floor(at_us))) & Q(created_at__gte=at_us)
 
 
@@ -314,7 +320,10 @@ class PayloadFilter(NameFilter):
 
 
 def payload_search_range(request: HttpRequest) -> Q:
-    """Limits a search to one day, and says so, unless the filters already give it a start."""
+    """Returns a condition that limits a payload search to one day, and adds a note about that to the page.
+
+    The condition is empty if a filter already sets the earliest creation time.
+    """
     if any(request.GET.get(start.parameter_name, "").strip() for start in (CreatedFilter, CreatedFromFilter)):
         return Q()
     end_us = parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))

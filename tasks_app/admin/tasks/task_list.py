@@ -1,8 +1,10 @@
 """Serves the task list, with its columns, tabs, filters and search.
 
-A row is a `Task` with further attributes. `page_rows` adds `payload_start` and `run_us`, `complete` adds what comes
-from other tables, and the change list adds `listed_at_us`, the database's current time. A task is *suspended* if it
-waits for a signal, child tasks or the end of a sleep. In URLs, `question` is the parameter of `SituationFilter`.
+The list adapts to what it shows. `get_list_display` chooses the columns for the states that the filters allow. After
+Django has loaded the page, `changelist_view` removes empty columns, and offers only the bulk actions that can apply.
+
+The columns read attributes that `Task` does not have. `page_rows` and `complete` add most of them, and the change list
+adds `listed_at_us`, the database's current time.
 """
 
 from typing import Any, Final
@@ -81,7 +83,8 @@ class TaskList(OrbitModelAdmin):
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
         """Returns the rows that a page must scan if no index answers its filters: those of the listed namespaces.
 
-        The index `task_in_namespace` sorts each namespace separately, so `parts` has one condition for each namespace.
+        The index `task_in_namespace` sorts each namespace separately. With several namespaces, the change list finds
+        the end of its scan in each of them, using the conditions in `parts`.
         """
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
@@ -90,15 +93,17 @@ class TaskList(OrbitModelAdmin):
         return Scanned(rows, "task_in_namespace", Q(namespace_id__in=namespaces), parts)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        """Adds the tabs and the bulk actions to Django's list page, and removes its empty columns."""
         response: HttpResponse = super().changelist_view(request, extra_context)
         context = response.context_data if isinstance(response, TemplateResponse) else None
         if context and "cl" in context:  # "cl" is Django's change list. A redirect or an error page has none.
-            context["tabs"] = list_tabs.tabs(request, context["cl"])
-            context["cl"].empty_search_notes = task_search.empty_search_notes(request, context["cl"])
-            usable = _usable_actions(request, context["cl"])
-            context["list_buttons"] = _buttons(request, context["cl"], usable)
+            change_list = context["cl"]
+            context["tabs"] = list_tabs.tabs(request, change_list)
+            change_list.empty_search_notes = task_search.empty_search_notes(request, change_list)
+            usable = _usable_actions(request, change_list)
+            context["list_buttons"] = _buttons(request, change_list, usable)
             _offer_for_selection(context, usable)
-            _remove_empty_columns(context["cl"])
+            _remove_empty_columns(change_list)
         return response
 
     # -- Columns
@@ -120,7 +125,7 @@ class TaskList(OrbitModelAdmin):
         error = "error_with_message" if may_read else "error_without_message"
         queue = "queue_name" if has_one_namespace(request) else "queue_and_owner"
         action = ("row_action",) if operator_of_request(request).may(Right.RUN_NOW) else ()
-        if request.GET.getlist("question") == ["retrying"]:
+        if request.GET.getlist("question") == ["retrying"]:  # `question` is the URL parameter of `SituationFilter`.
             return ("handler_and_key", error, "tag_links", queue, "attempt_count", "priority", "next_attempt", *action)
         if states == {TaskState.FAILED}:
             details, time = error, "updated"
@@ -142,6 +147,7 @@ class TaskList(OrbitModelAdmin):
         )
 
     def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
+        """Makes the query of a page also load each task's `payload_start` and its run time, `run_us`."""
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
         return run_times.with_run_time(calls.with_payload_start(rows, may_read=may_read))
 
@@ -149,7 +155,7 @@ class TaskList(OrbitModelAdmin):
         """Sets the attributes that the columns need from other tables: each task's key, and what it waits for."""
         keys = idempotency_keys([task.task_id for task in rows])
         waits = reasons.phrases(rows)  # task ID -> a phrase that says what a SCHEDULED or READY task waits for
-        suspended = reasons.suspended_ids(rows)
+        suspended = reasons.suspended_ids(rows)  # the tasks that wait for a signal, child tasks or the end of a sleep
         waits |= list_details(rows)  # task ID -> a phrase about an UNKNOWN task
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
         for task in rows:
@@ -276,14 +282,13 @@ def _possible_states(request: HttpRequest) -> set[str]:
 
 
 def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[str]:
-    """Returns the bulk actions that apply to some matching task. For a list of several pages, the filters decide."""
-    # The list has other pages, or its scan stopped early, so this page does not show every match.
-    if (
-        change_list.first_address
-        or change_list.previous_address
-        or change_list.next_address
-        or change_list.scanned_rows
-    ):
+    """Returns the names of the bulk actions that may apply to some matching task.
+
+    If this page shows all matches, its tasks are checked. Otherwise the states that the filters allow decide.
+    """
+    has_other_pages = change_list.first_address or change_list.previous_address or change_list.next_address
+    has_scan_stopped_early = bool(change_list.scanned_rows)
+    if has_other_pages or has_scan_stopped_early:
         states = _possible_states(request)
         return {action for action, _label, _right, applies_to in _BULK_ACTIONS if not states.isdisjoint(applies_to)}
     return {
@@ -318,6 +323,7 @@ def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
 
 def _buttons(request: HttpRequest, change_list: KeysetChangeList, usable: set[str]) -> list[tuple[Any, str]]:
     """Returns the label and URL of each action that the user may apply to all matching tasks."""
+    # If the scan has stopped early (`scanned_rows`), there may be matches although this page is empty.
     if not change_list.result_list and not change_list.scanned_rows:
         return []
     operator, query = operator_of_request(request), change_list.get_query_string()

@@ -1,7 +1,10 @@
 """Serves the page of one task: its state and error, its history in tabs, and its payload and result.
 
-A *document* is a stored JSON text, such as a payload or an error. An *open* step has begun and not ended. A task is
-*suspended* if it waits for a signal, child tasks or the end of a sleep. `may_read` is the permission to read payloads.
+`panel` builds the summary at the top. The pages of actions use the same context. `render_change_form` adds what
+only the task's own page has, such as the tabs. The page shortens long JSON texts, called *documents* here, and links to
+`document_view` for the whole text.
+
+Payloads, results, error messages and logs need one permission, which `may_read` stands for.
 """
 
 import json
@@ -114,23 +117,17 @@ class TaskPage(OrbitModelAdmin):
         has_ended = target.state in FINAL_STATES
         now = to_datetime(database_now_us())
         children = Children(target, now, may_read=may_read)
-        unresolved_step = open_step(target) if is_unknown else None
-        is_suspended = bool(reasons.suspended_ids([target]))
-        # The tasks that this one waits for: those that have its resource key, its UNKNOWN children, or its sequence's
-        # head.
-        blocker_ids = [] if why is None else [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
-        if why is not None and "head_task_id" in why.detail:
-            blocker_ids.append(why.detail["head_task_id"])
+        unresolved_step = open_step(target) if is_unknown else None  # a step that began and did not end
+        is_suspended = bool(reasons.suspended_ids([target]))  # It waits for a signal, child tasks or a sleep.
+        blocker_ids = _blocker_ids(why)
         key = idempotency_keys([target.task_id]).get(target.task_id)
-        # An attempt can keep running after Orbit has given it up, and `reporting_workers` then names its worker. That
-        # query is made only for a task in a sequence, or one with `losses`: attempts whose lease has expired.
+        # An attempt can keep running after Orbit has given it up. `reporting_workers` then names its worker. To save a
+        # query, the page asks only if the task has lost a lease or is in a sequence.
         may_still_run = target.losses or target.sequence_key is not None
         return {
             "has_own_header": True,
             "heading": target.handler.handler,
-            # A live page refreshes itself. That of a finished task stays live if it has a replay or unfinished
-            # children.
-            "is_live": not has_ended or target.replayed_as is not None or not children.counts.keys() <= FINAL_STATES,
+            "is_live": _can_still_change(target, children),  # A live page refreshes itself.
             "may_read": may_read,
             "now": now,
             "shown_state": state_badge(target, is_suspended=is_suspended),
@@ -213,6 +210,23 @@ class _WaitNotice(NamedTuple):
     address: str = ""
 
 
+def _can_still_change(task: Task, children: Children) -> bool:
+    """Returns whether the page can change: the task or one of its children is unfinished, or it has a replay."""
+    if task.state not in FINAL_STATES or task.replayed_as is not None:
+        return True
+    return any(state not in FINAL_STATES for state in children.counts)
+
+
+def _blocker_ids(why: Waiting | None) -> list[str]:
+    """Returns the tasks that a task waits for: holders of its resource key, UNKNOWN children, or a sequence's head."""
+    if why is None:
+        return []
+    task_ids = [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
+    if "head_task_id" in why.detail:
+        task_ids.append(why.detail["head_task_id"])
+    return task_ids
+
+
 def _wait_notice(task: Task, waiting: Waiting) -> _WaitNotice:
     sentence = reasons.sentence(waiting)
     if task.fairness_key is not None and waiting.reason in reasons.FAIRNESS_KEY_REASONS:
@@ -223,7 +237,10 @@ def _wait_notice(task: Task, waiting: Waiting) -> _WaitNotice:
 
 
 def _other_holds(task: Task, why: Waiting) -> list[_WaitNotice]:
-    """Returns the holds that apply to a waiting task besides its first reason, such as the one that its snooze set."""
+    """Returns a notice for each hold on the task's queue or fairness key, unless `why` already reports that hold.
+
+    For example, a task that has snoozed and holds its queue gets `why` for the snooze, and a notice for the hold.
+    """
     return [_wait_notice(task, hold) for hold in wait_reasons.holds_on(task) if hold.reason is not why.reason]
 
 
@@ -289,6 +306,7 @@ def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
 
 
 def _document(task: Task, name: str) -> str | None:
+    """Returns the task's payload, result or error. A payload lacks the arguments that a Celery caller has hidden."""
     return shown_payload(task.payload) if name == "payload" else getattr(task, name)
 
 
@@ -298,7 +316,10 @@ def _is_hidden(task: Task, document: str) -> bool:
 
 
 def _error(text: str | None) -> dict[str, Any]:
-    """Returns the message of an error, and the message and traceback of the worker's error if Orbit wrapped it."""
+    """Returns the message, the cause and the traceback of a stored error.
+
+    Orbit sometimes stores an error of its own, with the worker's error as its `cause`. The traceback is then in there.
+    """
     error = json.loads(text or "{}", parse_int=str)
     cause = _object(error.get("cause"))
     traceback = _object((cause or error).get("details")).get("traceback")

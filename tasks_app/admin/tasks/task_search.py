@@ -1,21 +1,13 @@
 """Searches tasks by ID, key, tag, handler, argument, payload or error.
 
-Each `_by_…` function is a search mode (see `lists/search.py`). It gets the filtered rows and the term, and returns a
-`Match`, or None to let the next mode try. An operator can also choose a mode in the URL.
+There is one search box, so a term is tried in several *modes*, in the order of `search_modes`. Each `_by_…` function is
+one mode. It gets the filtered rows and the term, and returns a `Match`, or None to let the next mode try. An operator
+can also choose a mode in the URL.
 
-A `Match` has a condition. By default the list *scans*: it checks that condition on a limited number of tasks, in the
-order of their IDs. A `Match` can also have hints that shorten the search:
-
-- `is_indexed` says that an index answers the condition, so the list needs no scan.
-- `in_range` builds a cheaper condition for one range of task IDs.
-- `key_range` bounds the IDs to scan.
-- `candidates` supplies IDs page by page.
-
-`few_values` returns a column as a list, or None if there are too many rows. `match_any` looks up each condition in its
-index.
-
-Idempotency keys are not in the task's row, but in its idempotency *record*. No index has the sequence key of a task
-that has left its sequence, so only a scan finds such a task.
+A `Match` has the condition for the matching tasks. The table can be very large, so the list *scans*: each page checks
+that condition on a limited number of tasks, in the order of their IDs. A scan could need many pages to reach an old
+task. So a mode first looks in an index where it can, and if it finds few tasks, its condition names their IDs. If it
+finds many, it gives the `Match` a hint that shortens the scan.
 """
 
 import re
@@ -78,11 +70,12 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
 
 
 def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[str]:
-    """Says what a search without results has covered, unless a notice on the page already does, and suggests tags."""
+    """Returns the notes for a search without results: what it has covered, and links to other ways to search."""
     scan, notes = listing.scan, []
     if listing.result_list or scan.errors or not (listing.query or request.GET.get(PayloadFilter.parameter_name)):
         return []
-    if not listing.scanned_rows and not scan.notes:  # `scanned_rows` is set only if the scan stopped at its limit.
+    # The page already states the search's extent if the scan stopped at its limit (`scanned_rows`), or left a note.
+    if not listing.scanned_rows and not scan.notes:
         if any(request.GET.get(time_filter.parameter_name) for time_filter in _TIME_FILTERS):
             notes.append(gettext("The search covered only the period that the filters above show."))
         else:
@@ -90,7 +83,7 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
     if scan.search_mode in (_ARGUMENT_MODE, _TEXT_MODE):
         limit = gettext("It looked for a whole argument in the first %(count)s characters of each payload.")
         notes.append(limit % {"count": f"{argument_search.PAYLOAD_CHARACTERS_MAX:,}"})
-        if value := argument_search.value_of_named(listing.query.strip()):
+        if value := argument_search.value_of_named(listing.query.strip()):  # The term has the form `name=value`.
             offer = gettext("Search for “%(value)s” to include positional arguments.") % {"value": value}
             notes.insert(0, _search_link(listing, offer, value, _ARGUMENT_MODE))
     term = listing.query.strip()
@@ -106,7 +99,11 @@ def _search_link(listing: KeysetChangeList, text: str, term: str, mode: str) -> 
 
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches a whole tag, an idempotency, resource, fairness or sequence key, or a task, attempt or result ID."""
+    """Matches a whole tag, an idempotency, resource, fairness or sequence key, or a task, attempt or result ID.
+
+    Each kind has an index, and adds one condition. A fairness key or a tag may have too many tasks to name their IDs.
+    Those cases are added to the match afterwards.
+    """
     namespaces = namespace_ids(request)
     # Naming every operation lets the query use the index of keys, in which the operation comes before the key.
     records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
@@ -125,10 +122,12 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
         joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
         conditions += [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
     of_fairness_key = tasks_with_fairness_key(request, term)
+    # `few_values` returns None if there are too many rows.
     fairness_key_ids = few_values(of_fairness_key, "pk")
     tagged_ids = few_values(tag_entries(namespaces, term), "task_id")
     conditions += [Q(pk__in=task_ids) for task_ids in (fairness_key_ids, tagged_ids) if task_ids]
 
+    # `match_any` looks up each condition in its index, and returns None if none finds a task.
     match = match_any(filter_by_tenant(request, Task.objects.all(), "namespace_id"), conditions)
     if fairness_key_ids is None:
         match = _with_large_fairness_key(term, of_fairness_key, match)
@@ -141,12 +140,15 @@ def _with_large_fairness_key(key: str, tasks: QuerySet[Task], others: Match | No
     """Matches the `tasks` of a fairness key that has too many to list, and those that `others` has found."""
     if others is not None:
         return Match(Q(fairness_key=key) | others.condition)
-    span = span_of(tasks)  # The key's tasks may all be old, so the scan starts at the newest one.
-    return Match(Q(fairness_key=key), key_range=Q() if span is None else Q(pk__range=span))
+    id_range = span_of(tasks)  # The key's tasks may all be old, so the scan is limited to their range of IDs.
+    return Match(Q(fairness_key=key), key_range=Q() if id_range is None else Q(pk__range=id_range))
 
 
 def _with_large_tag(tagged: TaggedTasks, by_key: Match | None) -> Match:
-    """Matches the tasks of a tag that has too many to list, and those that `by_key` has found."""
+    """Matches the tasks of a tag that has too many to list, and those that `by_key` has found.
+
+    With `candidates`, the list gets the tag's task IDs page by page, and does not scan the table.
+    """
     if by_key is None:
         return Match(tagged.condition, candidates=tagged)
     either = tagged.condition | by_key.condition
@@ -172,7 +174,10 @@ def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
 
 
 def _by_sequence(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches all tasks of a sequence if the operator chose this mode. Otherwise a later mode's scan covers them."""
+    """Matches all tasks of a sequence if the operator chose this mode. Otherwise a later mode's scan covers them.
+
+    Unlike `_by_id_or_key`, this also finds the tasks that have left the sequence. No index has those, so it scans.
+    """
     return Match(Q(sequence_key=term)) if request.GET.get(SEARCH_MODE) == SEQUENCE_MODE else None
 
 
@@ -188,6 +193,8 @@ def _by_argument_key_or_error(request: HttpRequest, rows: QuerySet[Task], term: 
     by_key = _match_key_prefix(request, rows, term)
     if by_key is None:
         return Match(in_content)
+    # A prefix with many keys has `in_range`, a cheaper form of its condition for one page's range of IDs. The combined
+    # match must then have one too.
     keys_in_range = by_key.in_range
     if keys_in_range is None:
         return Match(in_content | by_key.condition)
@@ -199,7 +206,11 @@ def _by_argument_key_or_error(request: HttpRequest, rows: QuerySet[Task], term: 
 
 
 def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches a key's prefix, unless that would hide the arguments and errors that a later mode finds too."""
+    """Matches the start of an idempotency key, unless the term could also be an argument.
+
+    The first mode with a match ends the search. So if this mode took `429` for the start of a key, the operator would
+    miss the tasks with that argument or error. Such a term is left to `_by_argument_key_or_error`.
+    """
     is_chosen = request.GET.get(SEARCH_MODE) == _PREFIX_MODE
     may_be_argument = argument_search.looks_like_argument(term) and len(term) <= argument_search.TERM_CHARACTERS_MAX
     if may_be_argument and _may_read_contents(request) and not is_chosen:
@@ -210,8 +221,12 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
 def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     """Matches the tasks whose idempotency key starts with the term.
 
-    If few keys have the prefix, the match lists their tasks. If the filters leave few tasks, those tasks' keys are
-    checked here. Otherwise the list scans, and reads only the records that were created around the scanned tasks' time.
+    The key is not in the task's row, but in its idempotency record. There are three ways to join the two:
+
+    1. If few records have the prefix, the match names their tasks.
+    2. If the filters leave few tasks, the keys of those tasks are read and compared here.
+    3. Otherwise the list scans. For each page it calls `in_range` with the lowest and highest task ID of the scan, and
+       so reads only the records that were created at about the same time.
     """
     records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")
@@ -227,8 +242,9 @@ def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> 
     def in_range(lowest: str | None, highest: str | None) -> Q:
         return Q(pk__in=records.filter(_around(lowest, highest)).values("task_id"))
 
-    span = span_of(records)
-    return Match(in_range(None, None), in_range=in_range, key_range=_around(*span) if span else Q())
+    record_id_range = span_of(records)  # None if there are too many records to find the lowest and highest ID
+    task_id_range = _around(*record_id_range) if record_id_range else Q()
+    return Match(in_range(None, None), in_range=in_range, key_range=task_id_range)
 
 
 def _around(lowest: str | None, highest: str | None) -> Q:

@@ -1,7 +1,10 @@
 """Builds the Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list.
 
-`query` is the request's query string, and `may_read` is the permission to read payloads. A *gather* submits child tasks
-and waits for them.
+`query` is the request's query string, and `may_read` is the permission to read payloads.
+
+The Events tab needs more than the event's type. The SDK records sleeps, signal waits, caught exceptions and gathers
+(which submit child tasks and wait for them) as steps. Their events would all read "Step completed", so `_describe`
+looks up what each step record stands for.
 """
 
 import json
@@ -89,35 +92,30 @@ def events(task: Task) -> QuerySet[Event]:
 
 def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
-    # The SDK stores sleeps, signal waits, gathers and caught exceptions as rows of the steps' table, called records. An
-    # entry is one such thing that the handler did, and `first` and `last` are the records that began and ended it.
-    waits = {
-        step.name: entry
+    # An entry is one thing that the handler did, such as a sleep. `first` and `last` are the step records that began
+    # and ended it.
+    entries_by_record = {
+        record.name: entry
         for entry in step_records.entries(task, awaited_signals=[])
-        for step in (entry.first, entry.last)
-        if step is not None and entry.kind is not Kind.STEP
+        for record in (entry.first, entry.last)
+        if record is not None and entry.kind is not Kind.STEP
     }
-    rows = [(event, *_describe(event, waits, may_read=may_read)) for event in page]
+    rows = [(event, *_describe(event, entries_by_record, may_read=may_read)) for event in page]
     # Every task's first event is ACCEPTED. If that is missing, retention has deleted the oldest events.
     is_pruned = events(task).values_list("type", flat=True).first() != EventType.ACCEPTED
     return {"page": page, "rows": rows, "is_pruned": is_pruned}
 
 
-def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
+def _describe(event: Event, entries_by_record: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
     """Returns the label and the details of an event.
 
-    The event of a sleep, signal wait, gather or caught exception looks like that of a step. `waits` maps the names of
-    their records to their entries, so that the label can say what really happened.
+    `entries_by_record` maps the name of each step record that is not a real step to what the handler did.
     """
     data = json.loads(event.data or "{}")
     step = data.get("step")
-    if step in waits and waits[step].kind is Kind.EXCEPTION:
-        # An exception's first record says that the task caught it. A second is added if the exception later ends the
-        # attempt after all.
-        label = _("Exception caught") if step == waits[step].first.name else _("Failed")
-        return label, waits[step].name
-    if step in waits:
-        return _wait_label(waits[step], step), waits[step].name
+    if step in entries_by_record:
+        entry = entries_by_record[step]
+        return _entry_label(entry, step), entry.name
     # The next four kinds of record are the SDK's own bookkeeping, and belong to no entry.
     if step is not None and step_records.is_result_marker(step):
         return _("Step result checked"), ""
@@ -143,8 +141,13 @@ def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tu
     return str(_EVENT_LABELS.get(event.type, event.type)), " · ".join(str(detail) for detail in details if detail)
 
 
-def _wait_label(entry: Entry, record_name: str) -> str:
+def _entry_label(entry: Entry, record_name: str) -> str:
+    """Returns the label for the record that began or ended a caught exception, gather, sleep or signal wait."""
     is_first = record_name == entry.first.name
+    if entry.kind is Kind.EXCEPTION:
+        # The first record says that the task caught the exception. A second is added if the exception later ends the
+        # attempt after all.
+        return _("Exception caught") if is_first else _("Failed")
     if entry.kind is Kind.GATHER:
         return _("Child tasks submitted") if is_first else _("Child tasks finished")
     if entry.kind is Kind.SLEEP:

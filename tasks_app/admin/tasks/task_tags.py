@@ -1,8 +1,8 @@
 """Shows the tags of tasks as links, and filters the task list by one.
 
-By default, the list scans the table, or the `narrowed` part of an index, for rows that match its filters. A filter can
-choose a faster way in the request's `Scan`. With `is_indexed`, the list runs its query without a scan. With
-`candidates`, it asks that object for IDs, and filters only those rows. `key_range` bounds the IDs that can match.
+A list normally scans the table for tasks that match its filters, which is slow for a tag. `TagFilter` uses the table of
+tags instead, in one of two ways. If the tag has few tasks, the query names their IDs. If it has many, `TaggedTasks`
+supplies the IDs page by page, and the list applies its other filters to those tasks only.
 """
 
 from collections.abc import Collection, Sequence
@@ -50,6 +50,7 @@ class TagFilter(NameFilter):
         scan = scan_of(request)
         # `few_values` returns None if the tag has too many tasks to list.
         if (task_ids := search.few_values(tag_entries(namespace_ids(request), name), "task_id")) is not None:
+            # With the IDs, the list needs neither a scan nor the index that another filter has chosen (`narrowed`).
             scan.is_indexed, scan.narrowed = True, None
             return Q(pk__in=task_ids)
         scan.candidates = tagged = TaggedTasks(request, name)
@@ -65,7 +66,9 @@ class TaggedTasks:
 
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
-        self.other_ids: Sequence[str] = ()  # further candidates, which need not have the tag
+        self.other_ids: Sequence[
+            str
+        ] = ()  # A search sets these: tasks that match its term in another way, such as by key.
         # The condition means "the task has this tag". It looks up each task's own row, because with IN, the planner
         # might read all rows of the tag.
         own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
@@ -84,11 +87,12 @@ class TaggedTasks:
         handler = self._request.GET.get(task_filters.HandlerFilter.parameter_name, "").strip()
         handler_refs = handlers_named(self._request, handler) if handler else []
         wanted = _filtered_states(self._request).intersection(states)
+        wants_every_state = wanted == set(TaskState)
         is_unknown_handler = bool(handler) and not handler_refs
         if wanted and not is_unknown_handler:
             for namespace_id in namespaces_with_tag(self._request, self._tag):
                 # These are the index ranges that hold the matches. An empty list of states or handlers means all.
-                seeks = tags.seeks(namespace_id, self._tag, () if wanted == set(TaskState) else wanted, handler_refs)
+                seeks = tags.seeks(namespace_id, self._tag, () if wants_every_state else wanted, handler_refs)
                 found.update(tags.task_ids(seeks, id_range, direction, count))
         return sorted(found, reverse=not ascending)[:count]
 
@@ -116,7 +120,7 @@ def _filtered_states(request: HttpRequest) -> set[TaskState]:
 
 
 def _comparisons(key_range: Q) -> list[Query]:
-    """Returns the bounds that the time filters have set, as conditions on the tag's rows `g`."""
+    """Translates the range of task IDs that the time filters have set into SQL conditions on the tag's rows `g`."""
     operators = {"pk__gte": ">=", "pk__lt": "<"}
     bounds = [child for child in key_range.children if isinstance(child, tuple) and child[0] in operators]
     return [(f"g.task_id {operators[lookup]} %s", [value]) for lookup, value in bounds]

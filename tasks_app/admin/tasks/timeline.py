@@ -1,12 +1,13 @@
 """Builds the timeline of a task: its attempts, steps, waits and child tasks as rows on one time axis.
 
-An *entry* is one thing that the handler did: a step, a sleep, a signal wait, a caught exception, or a *gather*, which
-submits child tasks and waits for them. `step_records` decodes entries from the task's step rows, its *records*.
-`entry.first` is the record that began it, and `entry.last` the one that ended it, if there is one.
+The timeline lists each attempt, followed by the *entries* that it recorded. An entry is one thing that the handler did:
+a step, a sleep, a signal wait, a caught exception, or a gather, which submits child tasks and waits for them.
+`step_records` decodes the entries from the task's `Step` rows, called records. `entry.first` is the record that began
+an entry, and `entry.last` is the record that ended it, if there is one.
 
-An attempt in the state WAITING has ended without finishing the task. With an error, it asked for a retry, and with
-`snoozed_until`, it snoozed. Otherwise it *suspended* the task until a signal, its children or a time. A step is OPEN if
-it has begun and not ended. `may_read` is the permission to read payloads.
+Some things leave no record, such as the start of a signal wait without a timeout. Their rows are inferred from the
+attempts and from the task's `Wait` row. The last page ends with the task's current state. Finally, `place` turns the
+times of each row into a bar.
 """
 
 import json
@@ -90,12 +91,15 @@ class _Item(NamedTuple):
     """An item of the paginated timeline: an attempt, or an entry that the attempt recorded."""
 
     attempt: int
-    place: int = 0  # the number of the entry's first record; 0 sorts an attempt before its entries
+    record_number: int = 0  # of the entry's first record; 0 sorts an attempt before its entries
     entry: Entry | None = None
 
 
 class Timeline:
-    """One page of a task's timeline. It is read when a template first uses it."""
+    """One page of a task's timeline. It is read when a template first uses it.
+
+    `may_read` is the permission to read payloads, which also covers results and error messages.
+    """
 
     def __init__(self, task: Task, children: Children, *, now: datetime, may_read: bool, page: int | str) -> None:
         self.task, self.children, self.may_read, self._page_number = task, children, may_read, page
@@ -107,7 +111,7 @@ class Timeline:
         """The requested page of attempts and entries, counted together. Each entry follows its attempt."""
         items = [_Item(number) for number in range(1, self.task.attempts + 1)]
         items += [_Item(entry.first.attempt, entry.first.number, entry) for entry in self._entries]
-        items.sort(key=lambda item: (item.attempt, item.place))
+        items.sort(key=lambda item: (item.attempt, item.record_number))
         return Paginator(items, ROWS_PER_PAGE).get_page(self._page_number)
 
     @cached_property
@@ -116,7 +120,7 @@ class Timeline:
         rows = []
         # A child's row follows that of its gather. Children that belong to no gather come at the end of the last page.
         unplaced = {child.task_id: child for child in self.shown_children}
-        for number, _place, entry in self.page:
+        for number, _record_number, entry in self.page:
             if entry is not None:
                 rows.append(self._entry_row(entry))
                 rows += [
@@ -151,8 +155,9 @@ class Timeline:
     def _wait(self) -> Wait | None:
         """The wait in which the latest attempt ended, if any. Retries and snoozes do not count."""
         latest = Attempt.objects.filter(task_id=self.task.task_id, number=self.task.attempts)
-        retry = latest.exclude(error=None, snoozed_until=None)
-        return Wait.objects.filter(~Exists(retry), task_id=self.task.task_id, attempt=self.task.attempts).first()
+        retry_or_snooze = latest.exclude(error=None, snoozed_until=None)
+        waits = Wait.objects.filter(~Exists(retry_or_snooze), task_id=self.task.task_id, attempt=self.task.attempts)
+        return waits.first()
 
     @cached_property
     def _awaited_signals(self) -> list[str]:
@@ -179,7 +184,9 @@ class Timeline:
     def _stopped_at(self) -> datetime:
         """The time at which the latest attempt ended, or at which the task was submitted if it has no attempt."""
         latest = self._attempts.get(self.task.attempts)
-        return self.task.created_at if latest is None else latest.finished_at or self.end
+        if latest is None:
+            return self.task.created_at
+        return latest.finished_at or self.end
 
     @cached_property
     def _suspended_children(self) -> set[str]:
@@ -203,9 +210,9 @@ class Timeline:
 
     def _attempt_row(self, attempt: Attempt) -> Row:
         name = _("Attempt %(number)s") % {"number": attempt.number}
-        is_suspended = attempt.state == AttemptState.WAITING
-        status = _("Suspended") if is_suspended else attempt.get_state_display()
-        tone = "info" if is_suspended else _TONES.get(attempt.state, "neutral")
+        ended_in_wait = attempt.state == AttemptState.WAITING  # It retried, snoozed or suspended the task.
+        status = _("Suspended") if ended_in_wait else attempt.get_state_display()
+        tone = "info" if ended_in_wait else _TONES.get(attempt.state, "neutral")
         row = Row("attempt", name, status, tone, attempt.started_at, attempt.finished_at or self.end)
         if is_retry(attempt):
             row.status, row.tone = _("Retried"), "warning"
@@ -214,9 +221,8 @@ class Timeline:
         previous = self._attempts.get(attempt.number - 1)
         if previous is None:
             row.queued_at = self.task.created_at
-        elif previous.state != AttemptState.WAITING or is_retry(previous) or previous.snoozed_until:
-            # The time since the previous attempt is drawn as queueing, unless that attempt suspended the task. Such a
-            # wait has its own row.
+        elif not _has_suspended_task(previous):
+            # The time since the previous attempt is drawn as queueing. A suspension has a row of its own instead.
             row.queued_at = previous.finished_at
         row.notes.append(
             _("Worker: %(worker)s · Node: %(node)s") % {"worker": attempt.worker_name, "node": attempt.node_id}
@@ -240,7 +246,8 @@ class Timeline:
         report = json.loads(attempt.late_report or "{}")
         outcome = dict(AttemptState.choices).get(report.get("outcome"), report.get("outcome"))
         note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired. Orbit did not apply the report.")
-        if report.get("outcome") == self.task.state == TaskState.SUCCEEDED and attempt.number == self.task.attempts:
+        both_succeeded = report.get("outcome") == self.task.state == TaskState.SUCCEEDED
+        if both_succeeded and attempt.number == self.task.attempts:  # The task's outcome agrees with the report.
             note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired.")
         row.notes.append(note % {"outcome": _(str(outcome)), "time": exact_time(reported_at)})
         address = document_address(self.task.task_id, "late-report", attempt.attempt_id)
@@ -293,6 +300,7 @@ class Timeline:
         return row
 
     def _signal_row(self, entry: Entry) -> Row:
+        """Returns the row of a wait for a signal, which is pending, has timed out or has received the signal."""
         last, began_at = entry.last, entry.first.done_at
         if last is None:
             return self._pending("signal", entry.name, began_at, entry.until)
@@ -308,9 +316,9 @@ class Timeline:
         return row
 
     def _suspended_for(self, signal: Step) -> datetime | None:
-        """Returns when the task began to wait for a signal without a timeout, if it did.
+        """Returns when the task began to wait for this signal, or None if it did not have to wait.
 
-        Such a wait has no record of its own.
+        A wait without a timeout leaves no record. It began when the attempt that suspended the task for it ended.
         """
         attempt = self._attempts.get(signal.attempt)
         if attempt is None or attempt.state != AttemptState.WAITING or attempt.snoozed_until:
@@ -340,7 +348,8 @@ class Timeline:
     def _gathered_at(self, entry: Entry) -> datetime | None:
         """Returns when a gather ended, or None if it has not.
 
-        Large outcomes are not recorded, so without a record this reads the children.
+        The children's outcomes are not recorded if they are large. So a gather without a last record may have ended all
+        the same, and the children's own rows then give the time.
         """
         if entry.last is not None:
             return entry.last.done_at
@@ -367,6 +376,7 @@ class Timeline:
         wait = self._wait
         if wait is None or not (self._is_suspended or self.has_ended):
             return
+        # A signal that already has a row needs no second one, unless that row is of an earlier wait that timed out.
         not_timed_out = (entry for entry in self._entries if entry.last is None or entry.last.state == StepState.SIGNAL)
         recorded_signals = {name for entry in not_timed_out for name in entry.signals}
         kinds = {entry.kind for entry in self._entries}
@@ -375,8 +385,8 @@ class Timeline:
                 yield self._pending("signal", name, self._stopped_at, wait.until)
         if wait.child_id is not None and Kind.GATHER not in kinds:
             yield self._pending("gather", _("Child tasks"), self._stopped_at)
-        is_only_timed = wait.until is not None and not self._awaited_signals and wait.child_id is None
-        if is_only_timed and not kinds & {Kind.SLEEP, Kind.GATHER}:
+        is_plain_sleep = wait.until is not None and not self._awaited_signals and wait.child_id is None
+        if is_plain_sleep and not kinds & {Kind.SLEEP, Kind.GATHER}:
             yield self._pending("sleep", _("Sleep"), self._stopped_at, self.task.available_at)
 
     def _child_row(self, child: Task) -> Row:
@@ -397,6 +407,7 @@ class Timeline:
             name = _("Checking the outcome") if is_being_checked(task.task_id) else _("Waiting for an operator")
             yield Row("state", name, state_text(task), "warning", self._stopped_at, self.end)
         elif task.state in NOT_STARTED and not self._is_suspended:
+            # After a wait, the time in the queue begins when the task became due again.
             since = self._stopped_at if self._wait is None else task.available_at
             yield Row("state", _("Waiting to start"), state_text(task), "neutral", since, self.end)
         elif self.has_ended and not task.attempts:
@@ -411,6 +422,11 @@ class Timeline:
 def is_retry(attempt: Attempt) -> bool:
     """Returns whether the attempt ended by asking for a retry, which is stored as a wait with an error."""
     return attempt.state == AttemptState.WAITING and attempt.error is not None
+
+
+def _has_suspended_task(attempt: Attempt) -> bool:
+    """Returns whether the attempt ended in order to wait for a signal, child tasks or the end of a sleep."""
+    return attempt.state == AttemptState.WAITING and not is_retry(attempt) and not attempt.snoozed_until
 
 
 def _error_text(attempt: Attempt) -> str:

@@ -109,9 +109,9 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
     now_us = database_now_us()
     may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
     namespaces = Namespace.objects.select_related("application").in_bulk({incident.namespace_id for incident in shown})
-    names = {name for incident in shown for name in incident.workers.values()}
+    worker_names = {name for incident in shown for name in incident.workers.values()}
     # A task can outlive its worker's session, so only the sessions that are still kept get a link.
-    kept = {session_id for name in names for session_id in sessions_named(request, name)}
+    kept = {session_id for name in worker_names for session_id in sessions_named(request, name)}
     # This maps the ID of each task whose last attempt is still running to its worker's name.
     still_running = reporting_workers([task.task_id for incident in shown for task in incident.tasks])
     return [
@@ -159,8 +159,11 @@ def _query(incident: Incident, **filters: str) -> str:
 def list_details(rows: Sequence[Task]) -> dict[str, str]:
     """Returns the text of the task list's Details column for UNKNOWN tasks, by task ID.
 
-    It says that the task is being resolved automatically, or else that it is still running, or else, if it has no
-    error code, how its attempt was lost. Other tasks are left out.
+    A task gets the first of these texts that applies, or none:
+
+    1. Orbit is resolving it automatically.
+    2. Its worker reports that it is still running.
+    3. How its attempt was lost, if the task has no error code that explains it.
     """
     unknown = [task for task in rows if task.state == TaskState.UNKNOWN]
     if not unknown:
@@ -189,7 +192,8 @@ class IncidentFilter(NameFilter):
         return bool(self.value())  # Only links set this filter, so it is hidden while it has no value.
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        # The handler applies before the limit, so that every group of a large incident can be listed.
+        # Only `FILTERED_TASKS_MAX` tasks are included, so the list's handler filter is applied here too. Otherwise one
+        # handler's tasks could use up the limit, and the link to another handler's group would show nothing.
         handler = request.GET.get(HandlerFilter.parameter_name)
         matching = (
             task.task_id

@@ -1,8 +1,8 @@
 """Serves two reports: the backlog of each queue, and each application's share of the work.
 
-A `Tier` is the backlog of one priority in one queue. The second page also shows retention and the database's health.
-
-A tier is *starving* if its oldest task has waited longer than `starvation_alert_ms`.
+The backlog page has a line for each queue, with a `Tier` for each priority that has due tasks. It marks a priority as
+starving if a task has waited longer than `starvation_alert_ms`. The second page also shows retention and the database's
+health.
 """
 
 from typing import Final

@@ -43,7 +43,11 @@ _connection_lookups: list[Callable[[str], list[str]]] = []
 
 
 def register_connection_lookup(lookup: Callable[[str], list[str]]) -> None:
-    """Registers `lookup(credential_id) -> names` for the programs that revoking a credential would disconnect."""
+    """Registers a function that returns the names of the programs that are connected with a credential's ID.
+
+    The admin modules of `workers_app` and `lifecycle_app` call this, because `tasks_app` may not import them. The
+    credential's page lists the names, so that the operator sees what revoking it would disconnect.
+    """
     _connection_lookups.append(lookup)
 
 

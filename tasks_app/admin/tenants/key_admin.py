@@ -61,6 +61,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     object_actions = key_actions.ACTIONS
 
     def has_view_permission(self, request: HttpRequest, obj: FairnessKey | None = None) -> bool:
+        """Lets those users see keys who may see queues."""
         return bool(self.admin_site.get_model_admin(Queue).has_view_permission(request))
 
     @admin.display(description=_("queue"))
@@ -116,6 +117,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     # -- The list
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[FairnessKey]:
+        """Returns the keys with settings or a current hold, without the rows that only count recent starts."""
         return super().get_queryset(request).filter(key_summary.HAS_SETTINGS | Q(held_until__gt=process_now_us()))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
@@ -155,6 +157,8 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         key = FairnessKey.objects.filter(queue=queue, fairness_key=name).first() or FairnessKey(fairness_key=name)
         key.queue, key.pk = queue, key_links.object_id(queue_id, name)
         return key
+
+    # The panel shows everything about a key, so the page has no list of raw fields.
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
         return []

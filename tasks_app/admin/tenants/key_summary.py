@@ -79,14 +79,16 @@ def of_key(queue: Queue, key: str, *, may_wait: bool = False) -> KeyRow | None:
     has_long_backlog = using_index(ready, "task_of_fairness_key")[statistics.LONG_QUEUE :].exists()
     if has_long_backlog:
         cached = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)
-        if cached is not None and (reports := [report for report in cached.keys if report.key == key]):
-            return _rows(queue, reports)[0]
+        own_reports = [] if cached is None else [report for report in cached.keys if report.key == key]
+        if own_reports:
+            return _rows(queue, own_reports)[0]
         if not may_wait:
             return None
     return _rows(queue, [keys.get(queue.pk, key)])[0]
 
 
 def status_of(queue: Queue, key: str) -> str:
+    """Renders the key's status badge, without counting its waiting tasks."""
     with reading() as tx:
         return _status(key_gates.read(tx, queue.pk, [key])[key], tx.now_us)
 

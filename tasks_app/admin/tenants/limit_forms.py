@@ -74,7 +74,7 @@ class LimitsForm(ActionForm):
 
 
 def rate_values(rate: StartRate | None, names: tuple[str, ...] = RATE_FIELDS) -> dict[str, int]:
-    """The initial values of the three fields that describe a start rate."""
+    """Returns the initial values of the three fields, `names`, that describe a start rate."""
     if rate is None:
         return {}
     starts, per_ms = rate
@@ -83,7 +83,7 @@ def rate_values(rate: StartRate | None, names: tuple[str, ...] = RATE_FIELDS) ->
 
 
 def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> StartRate | None:
-    """The start rate that three fields describe. Adds an error to the form if its period is invalid."""
+    """Returns the start rate that the three fields `names` describe. Adds an error if its period is invalid."""
     data = form.cleaned_data
     starts, period, unit = names  # the names of the fields, not their values
     if data.get(starts) is None or form.has_error(period) or form.has_error(unit):
@@ -101,7 +101,7 @@ def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> Star
 
 
 def limits_of(data: FormData) -> dict[str, Any]:
-    """The limits in the cleaned data of a `LimitsForm`, named as the domain names them."""
+    """Returns the limits in the cleaned data of a `LimitsForm`, named as the domain names them."""
     return {name: data[name] for name in ("max_unfinished", "max_running", "start_rate")}
 
 
@@ -123,7 +123,7 @@ def limit_text(limit: int | None) -> str:
 
 
 def limit_rows(row: Application | Queue) -> list[tuple[StrOrPromise, str]]:
-    """Labels and values for the page of a queue or an application."""
+    """Returns the label and value of each limit, for the page of a queue or an application."""
     return [
         (_("Concurrency limit"), limit_text(row.max_running)),
         (_("Unfinished task limit"), limit_text(row.max_unfinished)),

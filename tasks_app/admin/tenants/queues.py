@@ -98,8 +98,11 @@ class SettingsForm(LimitsForm):
         key_rate = limit_forms.rate_values(self.target.key_start_rate, _KEY_RATE_FIELDS)
         self.initial = {**current, **key_rate, **self.initial}
         if self.target.namespace.policy == Policy.AGED:
-            for name in _STRICT_DEFAULTS:
-                self.fields[name].widget = forms.HiddenInput()
+            self._hide_strict_settings()
+
+    def _hide_strict_settings(self) -> None:
+        for name in _STRICT_DEFAULTS:
+            self.fields[name].widget = forms.HiddenInput()
 
     def clean(self) -> None:
         super().clean()
@@ -121,8 +124,7 @@ class AddQueueForm(CreateForm, SettingsForm):
         self.fields["namespace"] = fields.namespace(self.request)
         strict_namespaces = Namespace.objects.filter(policy=Policy.STRICT)
         if not filter_by_tenant(self.request, strict_namespaces, "application_id").exists():
-            for name in _STRICT_DEFAULTS:
-                self.fields[name].widget = forms.HiddenInput()
+            self._hide_strict_settings()
 
     def clean(self) -> None:
         super().clean()
@@ -134,6 +136,7 @@ class AddQueueForm(CreateForm, SettingsForm):
 
 
 def _settings_of(data: FormData) -> dict[str, Any]:
+    """Returns the settings in the cleaned data of a `SettingsForm`, named as the domain names them."""
     key_limits = {name: data[name] for name in ("key_max_running", "key_start_rate")}
     return {**limits_of(data), **key_limits, **_strict_settings(data)}
 
@@ -249,6 +252,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         css = {"all": ("orbit/queues.css",)}
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
+        """Returns the columns. A link to retrying tasks and the Pause button appear only if the user may use them."""
         retrying = "retrying_link" if request.user.has_perm("tasks_app.view_task") else "retrying"
         shown = tuple(retrying if name == "retrying" else name for name in super().get_list_display(request))
         return (*shown, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else shown

@@ -1,5 +1,8 @@
 """Finds what needs an operator's attention, and which queues have a backlog.
 
+Most functions check for one kind of problem, and return an `AttentionSummary` for the dashboard. The last two sections
+list the backlog of each queue, and group the dead letters.
+
 Counts are capped at `COUNTED_MAX`: beyond that the exact number does not matter, and a page must not count millions of
 rows.
 
@@ -60,7 +63,7 @@ class AttentionSummary:
 
 
 def filter_by_tenants(rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
-    """The rows whose field `application` names one of the tenants."""
+    """Limits the rows to the tenants. `application` is the lookup that leads from a row to its application's ID."""
     return rows if tenants is None else rows.filter(**{f"{application}__in": sorted(tenants)})
 
 
@@ -71,9 +74,9 @@ def seconds_ago(seconds: int) -> int:
 def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
     """Counts `UNKNOWN` or `DEAD` tasks from the index that holds only those, and finds the oldest.
 
-    The index is in order of acceptance, but a task's age counts from its last change, which can be days later. Reading
-    thousands of rows would be slow, so the oldest is sought among the first `AGED_MAX` tasks of each namespace, and the
-    newest among the last `AGED_MAX`.
+    A task's age counts from its last change. The index does not have that time: it is in the order of acceptance, which
+    can be days earlier. Reading thousands of rows would be slow, so the times are approximate. The oldest is taken from
+    the first `AGED_MAX` tasks of each namespace, and the newest ones from the last `AGED_MAX`.
     """
     found: Counter[str] = Counter()
     oldest: list[int] = []
@@ -84,17 +87,17 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
         needing = f"FROM orbit_task{index} WHERE namespace_id = %s AND attention = %s"
         for namespace_id, application in namespaces.values_list("namespace_id", "application__name"):
             params = [namespace_id, kind]
-            first = last = tx.rows(f"SELECT updated_at {needing} ORDER BY task_id LIMIT {AGED_MAX}", params)
-            count = len(first)
-            if count == AGED_MAX:
-                [(count,)], last = tx.queries(
+            first_rows = tx.rows(f"SELECT updated_at {needing} ORDER BY task_id LIMIT {AGED_MAX}", params)
+            count, last_rows = len(first_rows), first_rows
+            if count == AGED_MAX:  # There may be more tasks than the first query has read.
+                [(count,)], last_rows = tx.queries(
                     (f"SELECT COUNT(*) FROM (SELECT 1 {needing} LIMIT {COUNTED_MAX + 1}) counted", params),
                     (f"SELECT updated_at {needing} ORDER BY task_id DESC LIMIT {AGED_MAX}", params),
                 )
             if count:
                 found[application] += count
-            oldest += [at for (at,) in first]
-            latest += [at for (at,) in last]
+            oldest += [at for (at,) in first_rows]
+            latest += [at for (at,) in last_rows]
     names = tuple(name for name, _count in found.most_common())
     return AttentionSummary(
         min(found.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:]
@@ -133,7 +136,10 @@ def paused_functions(tenants: Tenants = None) -> AttentionSummary:
 
 
 def late(tenants: Tenants = None) -> AttentionSummary:
-    """Applications with a due task, deadline, lease or plan that maintenance, which runs every second, has missed."""
+    """Finds the applications whose maintenance is late.
+
+    Maintenance runs every second. It is late if a task, deadline, lease or plan has been due for `LATE_SECONDS`.
+    """
     with reading() as tx:
         before = tx.now_us - LATE_SECONDS * US_PER_SECOND
         # `since` maps each application with overdue work to the time at which the oldest of it was due.
@@ -147,13 +153,16 @@ def late(tenants: Tenants = None) -> AttentionSummary:
 
 
 def failing_webhooks(tenants: Tenants = None) -> AttentionSummary:
-    """Webhooks that have failed for `FAILING_WEBHOOK_SECONDS`, including those that were paused for it."""
+    """Finds the webhooks that have failed for `FAILING_WEBHOOK_SECONDS`, including those that were paused for it."""
     failing = Webhook.objects.filter(failing_since__lt=seconds_ago(FAILING_WEBHOOK_SECONDS))
     return _summarize(filter_by_tenants(failing, "namespace__application_id", tenants), "failing_since")
 
 
 def silent_nodes(tenants: Tenants = None) -> AttentionSummary:
-    """Nodes that have not stopped and sent no heartbeat for `SILENT_NODE_SECONDS`. They serve every tenant."""
+    """Finds the servers that have sent no heartbeat for `SILENT_NODE_SECONDS`, although they have not stopped.
+
+    `tenants` is ignored, because every server serves all tenants.
+    """
     silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
     return _summarize(silent, "heartbeat_at", names=("node_id",))
 
@@ -219,7 +228,7 @@ def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[T
 
 
 def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
-    """Every queue in which due tasks wait, by full name."""
+    """Returns each queue that has due tasks, with its tiers. The queues are sorted by their full names."""
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
     with reading() as tx:
         with_tiers = [(queue, tiers_of(tx, queue)) for queue in loads_of(queues)]
@@ -240,7 +249,7 @@ def starving(tenants: Tenants = None) -> AttentionSummary:
         ):
             if unfinished > statistics.LONG_QUEUE:
                 oldest = statistics.longest_waits(tx, queue_id, tx.now_us)
-                # Under AGED, priorities are mixed in one order, so one may have no task in the front that was read.
+                # Under AGED, all priorities share one order. A priority whose tasks are all further back is missed.
                 is_minimum |= policy == Policy.AGED
             else:
                 oldest = statistics.oldest_of(statistics.backlog(tx, queue_id, tx.now_us))
@@ -268,7 +277,10 @@ class DeadGroup:
 
 
 def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
-    """The oldest `GROUPED_MAX` dead letters of each namespace, grouped, most first; and whether there are more."""
+    """Returns the groups of dead letters, largest first, and whether some dead letters may have been left out.
+
+    Only the oldest `GROUPED_MAX` dead letters of each namespace are grouped.
+    """
     groups: list[DeadGroup] = []
     is_truncated = False
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)

@@ -34,7 +34,7 @@ def of_tenants(tenants: Tenants = None) -> QuerySet[TaskSequence]:
 
 
 def of_namespace(namespace_id: str, queue_scope: Collection[str] | None) -> QuerySet[TaskSequence]:
-    """Like `of_tenants`, for the sequences whose head is in one of the queues. None stands for all queues."""
+    """Returns the namespace's halted sequences whose head is in one of the queues. None stands for all queues."""
     halted = of_tenants().filter(namespace_id=namespace_id)
     if queue_scope is None:
         return halted
@@ -96,5 +96,5 @@ def halted_sequences(tenants: Tenants = None) -> AttentionSummary:
 
 
 def waiting_tasks() -> AttentionSummary:
-    """Counts the tasks behind all halted heads. Their age is not known."""
+    """Counts the tasks behind all halted heads, for the metrics of `upkeep/observation.py`. Their age is unknown."""
     return AttentionSummary(halted_sequences().waiting or 0, None)

@@ -1,10 +1,11 @@
-"""Reports the fairness keys of a queue: their exceptions to the queue's defaults, and their ready and running tasks.
+"""Reports the fairness keys of a queue: their own settings, and their *load*, the numbers of ready and running tasks.
 
-A key is listed while it has exceptions or such tasks. Tasks are counted from `task_of_fairness_key`, without locks and
-without reading their rows.
+Keys are not declared, so no table lists them all. `page` combines two sources: the stored keys that have settings or a
+hold, and the keys that occur in the queue's ready and running tasks. Tasks are found and counted in the index
+`task_of_fairness_key`, without locks and without reading their rows.
 
-An *exception* is a setting of the key's own, or a hold. A key's *load* is its numbers of ready and running tasks. A
-queue is *long* if it has more than `statistics.LONG_QUEUE` unfinished tasks.
+`busiest` ranks the keys by load. That counts every such task, so the ranking is cached for a *long* queue, which has
+more than `statistics.LONG_QUEUE` unfinished tasks.
 """
 
 import time
@@ -61,16 +62,18 @@ class _Load(NamedTuple):
 def page(
     principal: Principal, queue_id: str, *, limit: int, after: str | None, only: str | None = None
 ) -> tuple[list[KeyReport], str | None]:
-    """Up to `limit` keys in byte order, and the key to continue after (None at the end).
+    """Returns up to `limit` keys in byte order, and the key to continue after (None at the end).
 
     `only` limits the list to that key. Raises NotFound, PermissionDenied.
     """
     queues.get(principal, queue_id)  # This only checks that the principal may see the queue.
     if only is not None:
         report = get(queue_id, only)
-        is_listed = report.ready or report.running or _exceptions(queue_id).filter(fairness_key=only).exists()
+        has_tasks = report.ready or report.running
+        is_listed = has_tasks or _with_settings_or_hold(queue_id).filter(fairness_key=only).exists()
         return [report] if is_listed else [], None
-    later = _exceptions(queue_id).filter(fairness_key__gt=after or "").order_by("fairness_key")
+    later = _with_settings_or_hold(queue_id).filter(fairness_key__gt=after or "").order_by("fairness_key")
+    # Each source supplies more keys than fit, so the first `limit` of their union have no gaps.
     found = set(later.values_list("fairness_key", flat=True)[: limit + 1])
     with reading() as tx:
         for state in _ACTIVE:
@@ -105,7 +108,7 @@ _long_queues: dict[tuple[str, int], _Ranking] = {}  # the cache, by queue ID and
 
 
 def busiest(queue: Queue, count: int) -> Busiest:
-    """The `count` keys with the most ready and running tasks. The caller must have checked permissions.
+    """Returns the `count` keys with the most ready and running tasks. The caller must have checked permissions.
 
     This counts every such task, so the counts of a long queue are cached, for `CACHE_FACTOR` times as long as
     counting took. The keys' settings are always read anew.
@@ -135,6 +138,7 @@ def busiest_if_quick(queue: Queue, count: int) -> Busiest | None:
 
 
 def _rank(queue_id: str, count: int) -> _Ranking:
+    """Finds the `count` busiest keys. The time that this takes decides for how long the result stays valid."""
     began_at = time.monotonic()
     with reading() as tx:
         rows = tx.rows(
@@ -164,16 +168,15 @@ def _loads_sql(tx: Tx, condition: str) -> str:
 
     Each state is grouped on its own, which the database does in the order of the index.
     """
-    by_state = " UNION ALL ".join(
-        "SELECT fairness_key, "
-        + (
-            "COUNT(*) AS ready, 0 AS running, MIN(available_at) AS oldest_at"
-            if state == TaskState.READY
-            else "0, COUNT(*), NULL"
-        )
-        + f" FROM {_tasks_of_queue(tx)} AND state = '{state}' AND {condition} GROUP BY fairness_key"
-        for state in _ACTIVE
-    )
+    selects = []
+    for state in _ACTIVE:
+        if state == TaskState.READY:  # This state comes first, so its SELECT names the columns.
+            columns = "COUNT(*) AS ready, 0 AS running, MIN(available_at) AS oldest_at"
+        else:
+            columns = "0, COUNT(*), NULL"
+        tasks = f"{_tasks_of_queue(tx)} AND state = '{state}' AND {condition}"
+        selects.append(f"SELECT fairness_key, {columns} FROM {tasks} GROUP BY fairness_key")
+    by_state = " UNION ALL ".join(selects)
     return (
         "SELECT fairness_key, SUM(ready) AS ready, SUM(running) AS running, MIN(oldest_at) AS oldest_at"
         f" FROM ({by_state}) by_state GROUP BY fairness_key"
@@ -199,13 +202,15 @@ def _tasks_of_queue(tx: Tx) -> str:
     return f"orbit_task{tx.dialect.force_index('task_of_fairness_key')} WHERE queue_id = %s"
 
 
-def _exceptions(queue_id: str) -> QuerySet[FairnessKey]:
+def _with_settings_or_hold(queue_id: str) -> QuerySet[FairnessKey]:
     """Returns the keys with a hold or with settings of their own. A row with settings has no `expires_at`."""
     return FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__gt=process_now_us()), queue_id=queue_id)
 
 
 def _reports(queue_id: str, loads: Mapping[str, _Load]) -> list[KeyReport]:
-    stored = {row.fairness_key: row for row in _exceptions(queue_id).filter(fairness_key__in=list(loads))}
+    """Adds each key's stored settings to its load. The reports are in the order of `loads`."""
+    rows = _with_settings_or_hold(queue_id).filter(fairness_key__in=list(loads))
+    stored = {row.fairness_key: row for row in rows}
     defaults, now_us = FairnessKey(), database_now_us()
     reports = []
     for key, (ready, running, oldest_at) in loads.items():

@@ -86,7 +86,11 @@ def _count(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _Count
 
 
 def _due_but_scheduled(tx: Tx, application_ids: Collection[str], now_us: int) -> tuple[dict[str, _Counted], set[str]]:
-    """Counts, by queue, the due tasks that no sweep has made READY yet. Also returns the applications with too many."""
+    """Counts, by queue, the due tasks that no sweep has made READY yet.
+
+    The index of these tasks begins with the application, so the limit on the rows applies to each application. The
+    second result has the applications that exceeded it. The counts of their queues may be too low.
+    """
     # `wake_at` is when a sweep must next check a task for any reason, so only some rows are due SCHEDULED tasks.
     # `after_bookmark` adds a condition that only skips dead rows.
     due_at = f"CASE WHEN state = 'SCHEDULED' AND available_at <= {now_us} THEN available_at END"

@@ -1,16 +1,18 @@
 """Decides which priorities of a queue are starving.
 
-A task whose handler is paused, or whose fairness key is paused or at a limit, waits on purpose. It is part of the
-backlog, but raises no alarm. Such a task is called blocked here.
+A priority is starving if one of its tasks has been due for too long. But some tasks wait on purpose: their handler is
+paused, or their fairness key is paused or at a limit. These *blocked* tasks must raise no alarm. So for each priority
+with an overdue task, this module looks for an overdue task that is not blocked.
+
+Searching a whole queue is slow, so it first tries a few likely tasks, one from each group. A *group* is the READY tasks
+with one lane, handler and tier, which are one range of the claim index.
 
 The indexes have no column for the priority, so the queries derive it from this equation:
 
     available_at - dispatch_at = (priority + tier) * STEP_US
 
-`dispatch_at` orders the tasks within a tier. A namespace has one of two policies. Under STRICT, `tier` is the negated
-priority, and both sides are 0. Under AGED, `tier` is 0, and each level of priority is a head start of `STEP_US`.
-
-A group is a (lane, handler_ref, tier) that has READY tasks. Its tasks are one range of the claim index.
+`dispatch_at` orders the tasks within a tier. Under the policy STRICT, `tier` is the negated priority, and both sides
+are 0. Under AGED, `tier` is 0, and each level of priority is a head start of `STEP_US`.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -40,17 +42,18 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     overdue = [priority for priority, at in oldest_at.items() if at <= due_by]
     if not overdue:
         return []
-    # `paused` has the `handler_ref` of each paused handler.
-    if paused := paused_handlers.in_queue(tx, queue_id):
-        others = [(lane, ref, tier) for lane, ref, tier in ready_groups(tx, queue_id) if ref not in paused]
-        return [priority for priority in overdue if _starves_among(tx, queue_id, others, priority, due_by, paused)]
+    paused = paused_handlers.in_queue(tx, queue_id)  # the `handler_ref` of each paused handler
+    if paused:
+        unpaused = [(lane, ref, tier) for lane, ref, tier in ready_groups(tx, queue_id) if ref not in paused]
+        return [priority for priority in overdue if _starves_among(tx, queue_id, unpaused, priority, due_by, paused)]
     # This is an SQL expression for the queue's number of unfinished tasks, including its count parts.
     unfinished = count_sql(tx.connection, "q", "queue_id", "unfinished")
     sql = f"SELECT has_fairness_keys, {unfinished} FROM orbit_queue q WHERE queue_id = %s"
     has_keys, tasks = tx.row(sql, [queue_id]) or (False, 0)
-    if not has_keys:
+    if not has_keys:  # Without paused handlers and fairness keys, no task is blocked.
         return overdue
-    # Searching a long queue for a rare priority is slow, and its oldest task usually answers the question.
+    # In a long queue, each priority's oldest task is tried first, because it is usually not blocked. A short queue gets
+    # no groups, which skips that try.
     groups = list(ready_groups(tx, queue_id)) if tasks > SHORT_QUEUE else []
     return [
         priority
@@ -63,20 +66,20 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
 def _starves_among(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, due_by: int, paused: Collection[int]
 ) -> bool:
-    """Whether one of the `groups`, which are those of the unpaused handlers, has a starving task of this priority.
+    """Returns whether this priority is starving in a queue with `paused` handlers.
 
-    It checks the first overdue task of each group. Only if fairness keys block all of those does it search the whole
-    queue, which is slower because it must also step over the tasks of the `paused` handlers.
+    `groups` are the groups of the other handlers. The first overdue task of each group is tried first. If fairness keys
+    block all of those tasks, the whole queue is searched. That is slower, because it also reads the paused tasks.
     """
     sql = (
         f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"
         " AND dispatch_at <= %s AND available_at - dispatch_at = %s ORDER BY dispatch_at LIMIT 1"
     )
-    queries = [
-        (sql, [queue_id, lane, handler_ref, tier, due_by - (priority + tier) * STEP_US, (priority + tier) * STEP_US])
-        for lane, handler_ref, tier in groups
-        if tier in (0, -priority)
-    ]
+    queries = []
+    for lane, handler_ref, tier in groups:
+        if tier in (0, -priority):  # The priority's tasks are in tier 0 under AGED, and in its own tier under STRICT.
+            head_start_us = (priority + tier) * STEP_US
+            queries.append((sql, [queue_id, lane, handler_ref, tier, due_by - head_start_us, head_start_us]))
     keys = {key for rows in tx.queries(*queries) for (key,) in rows} if queries else set()
     if not keys:
         return False
@@ -86,7 +89,10 @@ def _starves_among(
 def _is_oldest_unblocked(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, available_at: int
 ) -> bool:
-    """Whether one of the `ready_groups` has a task of this priority and time whose key does not block it."""
+    """Returns whether the priority's oldest task, which became due at `available_at`, is not blocked by its key.
+
+    The task's group is not known, so it is looked up in each of the `groups`.
+    """
     if not groups:
         return False
     sql = (
@@ -102,7 +108,7 @@ def _is_oldest_unblocked(
 
 
 def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> bool:
-    """Whether one of the fairness keys lets its tasks start. None stands for tasks without a key."""
+    """Returns whether one of the fairness keys lets its tasks start. None stands for tasks without a key."""
     if None in keys:
         return True
     named = {key for key in keys if key is not None}

@@ -3,15 +3,15 @@
 Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
 queue is therefore cached, so that counting takes at most a twentieth of the time.
 
-The *backlog* is the due tasks that no worker has claimed, whether READY or still SCHEDULED. A namespace's policy is
-STRICT, where a higher priority always goes first, or AGED, where each level of priority is a head start of
-`AGED_STEP_SECONDS`. That head start is a task's *advantage*.
+The *backlog* is the due tasks that no worker has claimed, whether READY or still SCHEDULED. It is counted by priority
+from the claim index alone, so that no row is read. That index has no column for the priority, so `_priority_of` derives
+it from the columns of the dispatch order.
 """
 
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
@@ -41,7 +41,7 @@ class QueueStatistics:
     starts_left: int | None  # None: the queue has no start rate
     next_start_at: int | None  # now, if a start is left
     head_task_id: str | None  # the first READY task in claim order
-    backing_off: int  # of counts[SCHEDULED]: tried before, and waiting for the next try
+    backing_off: int  # the SCHEDULED tasks that have been tried before, and wait for their next try
     starving_priorities: Sequence[int]
 
 
@@ -76,6 +76,7 @@ def depth(queue_id: str) -> tuple[dict[int, int], dict[int, int]]:
 
 
 def _by_priority(found: Backlog, now_us: int) -> tuple[dict[int, int], dict[int, int]]:
+    """Returns two mappings by priority: the number of waiting tasks, and the longest wait in milliseconds."""
     counts = {priority: waiting for priority, (waiting, _) in found.items()}
     return counts, {priority: max(0, now_us - at) // US_PER_MS for priority, (_, at) in found.items()}
 
@@ -99,13 +100,8 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
         if began_at < cached.valid_until:
             return cached
         cached.valid_until = began_at + CACHE_FACTOR * cached.seconds  # others use the old count while this call counts
-    index = tx.dialect.force_index("task_in_state")
-    others = states - {TaskState.READY}  # READY tasks are counted with the backlog, so that they are read only once.
-    # Given a list of states, PostgreSQL may read the queue's other states too, so each state gets its own SELECT.
-    tasks_in_state = f"orbit_task{index} WHERE queue_id = %s AND state = %s"
-    select = f"SELECT state, lane, COUNT(*) FROM {tasks_in_state} GROUP BY state, lane"
-    params = [value for state in others for value in (queue_id, state)]
-    rows = tx.rows(" UNION ALL ".join([select] * len(others)), params) if others else []
+    # READY tasks are counted with the backlog, so that they are read only once.
+    rows = _count_by_state_and_lane(tx, queue_id, states - {TaskState.READY})
     due, ready = _backlog_and_ready(tx, queue_id, now_us, rows_max=None)
     by_state = {state.value: 0 for state in TaskState}
     by_state[TaskState.READY.value] = ready if TaskState.READY in states else 0
@@ -121,6 +117,16 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
     else:
         _long_queues.pop((queue_id, states), None)
     return found
+
+
+def _count_by_state_and_lane(tx: Tx, queue_id: str, states: Collection[str]) -> list[Any]:
+    """Returns rows of (state, lane, number of tasks) for the queue's tasks in these states."""
+    index = tx.dialect.force_index("task_in_state")
+    # Given a list of states, PostgreSQL may read the queue's other states too, so each state gets its own SELECT.
+    tasks_in_state = f"orbit_task{index} WHERE queue_id = %s AND state = %s"
+    select = f"SELECT state, lane, COUNT(*) FROM {tasks_in_state} GROUP BY state, lane"
+    params = [value for state in states for value in (queue_id, state)]
+    return tx.rows(" UNION ALL ".join([select] * len(states)), params) if states else []
 
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
@@ -144,9 +150,8 @@ def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) 
 def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None) -> tuple[Backlog, int]:
     """Returns the backlog, and how many of its tasks are READY.
 
-    The priority is computed back from the columns of the claim index (`dispatch_at` is `available_at` less the
-    advantage of the priority, `tier` is minus the priority in a STRICT namespace), so that no row of a long backlog is
-    read.
+    One statement counts the READY tasks and the due SCHEDULED tasks. It groups them by tier and advantage, which
+    together identify a priority (see `_priority_of`).
     """
     to_claim, to_wake = (tx.dialect.force_index(name) for name in ("task_to_claim", "task_to_wake"))
     # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
@@ -165,12 +170,22 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
         f"{after_bookmark()} GROUP BY tier, available_at - dispatch_at) due GROUP BY tier, advantage",
         [queue_id, queue_id, now_us, queue_id, now_us],
     )
-    step_us = AGED_STEP_SECONDS * US_PER_SECOND
-    by_priority = {int(advantage) // step_us - tier: (int(count), at) for tier, advantage, count, at, _ in rows}
-    return dict(sorted(by_priority.items(), reverse=True)), sum(int(ready) for *_, ready in rows)
+    by_priority = {_priority_of(tier, int(advantage)): (int(count), at) for tier, advantage, count, at, _ in rows}
+    ready_count = sum(int(ready) for *_, ready in rows)
+    return dict(sorted(by_priority.items(), reverse=True)), ready_count
+
+
+def _priority_of(tier: int, advantage_us: int) -> int:
+    """Returns the priority of a task with this tier and advantage. The advantage is `available_at - dispatch_at`.
+
+    Under the policy STRICT, the tier is the negated priority, and the advantage is 0. Under AGED, the tier is 0, and
+    each level of priority gives an advantage of `AGED_STEP_SECONDS`.
+    """
+    return advantage_us // (AGED_STEP_SECONDS * US_PER_SECOND) - tier
 
 
 def oldest_of(found: Backlog) -> dict[int, int]:
+    """Returns the oldest `available_at` of each priority."""
     return {priority: at for priority, (_, at) in found.items()}
 
 
@@ -191,7 +206,7 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
             [queue_id, lane, handler_ref, tier],
         )
         for advantage, at in rows:
-            priority = int(advantage) // (AGED_STEP_SECONDS * US_PER_SECOND) - tier
+            priority = _priority_of(tier, int(advantage))
             oldest[priority] = min(at, oldest.get(priority, at))
     return oldest
 

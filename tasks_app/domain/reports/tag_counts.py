@@ -1,8 +1,10 @@
 """Counts the tasks with one tag by state, in two queries (docs/internals/decisions/site-at-a-million.md).
 
-The tag's index entries have the final states, so they alone give the total and the counts of ended tasks. To tell the
-unfinished states apart, and dead letters from other failed tasks, each task must be *inspected*: its row is read. That
-is slower, so it has a lower limit.
+The tag index has an entry for each task with the tag. The entry's `final_state` is the state in which the task ended,
+or NOT_ENDED. The first query counts these entries, which gives the total and the count of each final state.
+
+The index cannot tell the unfinished states apart, nor dead letters from other failed tasks. So the second query
+*inspects* the unfinished and the failed tasks: it reads their rows. That is slower, so it has a lower limit.
 """
 
 from collections import Counter
@@ -22,7 +24,8 @@ INSPECTED_MAX: Final = 10_000
 
 _RETRYING: Final = "RETRYING"
 _DEAD: Final = "DEAD"
-# The state of the entry's task, or one of the two narrower kinds above. With a join, the planner could scan the tasks.
+# SQL for the *kind* of an entry's task: RETRYING, DEAD, or else the task's state. It is a subquery, because with a
+# join, the planner could scan the tasks.
 _KIND: Final = (
     f"(SELECT CASE WHEN t.lane = {Lane.BACK_OFF.value} THEN '{_RETRYING}' WHEN t.attention = 'DEAD' THEN '{_DEAD}'"
     " ELSE t.state END FROM orbit_task t WHERE t.task_id = g.task_id)"
@@ -53,7 +56,7 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     entries_max, inspected_max = ENTRIES_MAX // shares, INSPECTED_MAX // shares
     with reading() as tx:
         counted = _count_entries(tx, _seeks(namespace_ids, tag, states=()), entries_max + 1)
-        # The entries that may belong to a failed task are those of failed tasks, and all without a final state.
+        # The seeks for a state always include the NOT_ENDED entries, so these cover the failed and unfinished tasks.
         inspected = _inspect(tx, _seeks(namespace_ids, tag, states=[TaskState.FAILED]), inspected_max)
 
     entries: Counter[str] = Counter()
@@ -66,11 +69,15 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     in_state = Counter({state.value: entries[state] for state in FINAL_STATES})
     for final_state, kind, count in inspected:
         kinds[kind] += count
-        if final_state == NOT_ENDED:  # The task may have ended all the same, on a server that does not record that.
+        # The index has not given the state of these tasks. That state can even be a final one, because a server before
+        # 1.10.0 does not update the entry when a task ends.
+        if final_state == NOT_ENDED:
             in_state[_STATE_OF_KIND.get(kind, kind)] += count
 
     def is_minimum(state: TaskState) -> bool:
-        return state in partly_counted if state in FINAL_STATES else NOT_ENDED in partly_inspected
+        if state in FINAL_STATES:
+            return state in partly_counted
+        return NOT_ENDED in partly_inspected
 
     return TagCounts(
         total=Count(entries.total(), bool(partly_counted)),
@@ -81,6 +88,7 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
 
 
 def _seeks(namespace_ids: Sequence[str], tag: str, *, states: Collection[str]) -> list[Query]:
+    """Returns the index ranges of the tag's tasks in these states, for all handlers. Empty `states` mean all."""
     return [seek for namespace_id in namespace_ids for seek in tags.seeks(namespace_id, tag, states, ())]
 
 

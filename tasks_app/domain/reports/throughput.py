@@ -44,7 +44,8 @@ class Period:
 PERIODS: Final = (Period("hour", 3600, 60), Period("day", 24 * 3600, 600), Period("week", WEEK_SECONDS, 3600))
 # How long rows are kept, by the length of their span in seconds.
 KEPT_SECONDS: Final = {60: 2 * 3600, 600: 26 * 3600, 3600: (KEPT_DAYS * 24 + 2) * 3600}
-_GROUPS: Final = {  # identity, name, and the join that gives them
+# For each way to group a report: the SQL for a group's ID, for its name, and for the join that these need.
+_GROUPS: Final = {
     "application": ("q.application_id", "a.name", "JOIN orbit_application a ON a.application_id = q.application_id"),
     "queue": ("t.queue_id", "q.name", ""),
     "handler": ("h.handler", "h.handler", "JOIN orbit_handler h ON h.handler_ref = t.handler_ref"),
@@ -66,7 +67,7 @@ def store() -> None:
 
 
 def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
-    """Adds tallies to the row of each span that is still kept."""
+    """Adds each minute's tallies to the rows of its minute, ten minutes and hour, unless those are past retention."""
     now = tx.now_us if now_us is None else now_us
     rows: dict[tuple[int, int, str, int], list[int]] = {}
     for (minute, queue_id, handler_ref), numbers in counted.items():
@@ -106,6 +107,7 @@ class Figures:
     numbers: tuple[int, ...] = (0,) * len(COUNTER_COLUMNS)
 
     def plus(self, *rows: Iterable[int]) -> Figures:
+        """Returns these figures with the numbers of each row added, column by column."""
         return Figures(self.minutes, tuple(int(sum(column)) for column in zip(self.numbers, *rows, strict=True)))
 
     def count_of(self, event: EventType) -> int:
@@ -122,7 +124,11 @@ class Figures:
 
 
 def percentile(limits: Sequence[int], buckets: Sequence[int], percent: int) -> int | None:
-    """Interpolates in a histogram. Returns the last limit for its overflow bucket, and None if it is empty."""
+    """Estimates a percentile from a histogram by interpolation, or returns None if the histogram is empty.
+
+    `limits` are the upper bounds of the `buckets`. One more bucket counts the values above the last limit. A percentile
+    that falls into it is reported as that limit.
+    """
     rank = sum(buckets) * percent / 100
     if not rank:
         return None
@@ -158,20 +164,16 @@ class Overview:
     def latest(self) -> tuple[Figures, Figures]:
         """Returns the last hour and the hour before it, or the two halves of a one-hour period."""
         spans = min(len(self.points) // 2, 3600 // self.period.span_seconds)
-        start = Figures(spans * self.period.span_seconds / 60)
+        zeros = Figures(spans * self.period.span_seconds / 60)
         rows = [figures.numbers for _at, figures in self.points[-2 * spans :]]
-        return start.plus(*rows[spans:]), start.plus(*rows[:spans])
+        return zeros.plus(*rows[spans:]), zeros.plus(*rows[:spans])
 
 
 def overview(
     period: Period, *, by: str, tenants: Tenants = None, application_id: str | None = None, queue_id: str | None = None
 ) -> Overview:
     """Returns a period's completed spans, in total and by `application`, `queue` or `handler` (busiest first)."""
-    chosen = "" if tenants is None else f" AND q.application_id IN ({dialect.placeholders(tenants)})"
-    params = sorted(tenants or ())
-    for column, value in (("q.application_id", application_id), ("q.queue_id", queue_id)):
-        if value is not None:
-            chosen, params = f"{chosen} AND {column} = %s", [*params, value]
+    chosen, params = _queue_conditions(tenants, application_id, queue_id)
     identity, name, join = _GROUPS[by]
     sums = ", ".join(f"SUM(t.{column})" for column in COUNTER_COLUMNS)
     source = "FROM orbit_throughput t JOIN orbit_queue q ON q.queue_id = t.queue_id"
@@ -180,23 +182,23 @@ def overview(
     with reading() as tx:
         end = tx.now_us - tx.now_us % span_us
         begin = end - period.seconds * US_PER_SECOND
-        # Only hourly spans remain from a week ago, so use those that overlap the period.
-        old_begin, old_end = (at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end))
-        old_begin -= old_begin % hour_us
-        old_end += -old_end % hour_us  # This rounds up to a full hour.
-        spans = [period.span_seconds, begin, end, *params]
-        points = tx.rows(f"SELECT t.began_at, {sums} {source} {where} GROUP BY t.began_at", spans)
+        old_begin, old_end = _full_hours_a_week_before(begin, end)
+        period_params = [period.span_seconds, begin, end, *params]
+        points = tx.rows(f"SELECT t.began_at, {sums} {source} {where} GROUP BY t.began_at", period_params)
         grouped = f"SELECT {identity}, {name}, {sums} {source} {join} {where} GROUP BY {identity}, {name}"
-        groups = tx.rows(grouped, spans)
+        groups = tx.rows(grouped, period_params)
         old_groups = tx.rows(grouped, [3600, old_begin, old_end, *params])
-    empty, old = Figures(period.seconds / 60), Figures((old_end - old_begin) / hour_us * 60)
+    zeros_now = Figures(minutes=period.seconds / 60)
+    zeros_before = Figures(minutes=(old_end - old_begin) / hour_us * 60)
     names = {str(group_id): name for group_id, name, *_ in (*old_groups, *groups)}
     now = {str(group_id): numbers for group_id, _, *numbers in groups}
     before = {str(group_id): numbers for group_id, _, *numbers in old_groups}
 
     def line(identity: str, name: str, members: Collection[str]) -> ReportLine:
-        earlier = old.plus(*(before[member] for member in members if member in before)) if before else None
-        return ReportLine(identity, name, empty.plus(*(now[member] for member in members if member in now)), earlier)
+        """Adds up the groups with the IDs in `members`. Without any rows from a week ago, there is no comparison."""
+        earlier = zeros_before.plus(*(before[member] for member in members if member in before)) if before else None
+        current = zeros_now.plus(*(now[member] for member in members if member in now))
+        return ReportLine(identity, name, current, earlier)
 
     def busiest_first(report_line: ReportLine) -> tuple[int, str]:
         events = report_line.now.count_of(EventType.ACCEPTED) + report_line.now.count_of(EventType.STARTED)
@@ -209,3 +211,23 @@ def overview(
     every_span = [(at, by_time.get(at, idle)) for at in range(begin, end, span_us)]
     total = line(identity="", name="", members=names)
     return Overview(period, every_span, total, lines)
+
+
+def _queue_conditions(tenants: Tenants, application_id: str | None, queue_id: str | None) -> tuple[str, list[str]]:
+    """Returns the SQL conditions on the queue `q`, each beginning with AND, and their parameters."""
+    conditions = "" if tenants is None else f" AND q.application_id IN ({dialect.placeholders(tenants)})"
+    params = sorted(tenants or ())
+    for column, value in (("q.application_id", application_id), ("q.queue_id", queue_id)):
+        if value is not None:
+            conditions += f" AND {column} = %s"
+            params.append(value)
+    return conditions, params
+
+
+def _full_hours_a_week_before(begin: int, end: int) -> tuple[int, int]:
+    """Moves a period back by a week, and widens it to full hours, because only hourly rows are kept for that long."""
+    hour_us = 3600 * US_PER_SECOND
+    old_begin, old_end = (at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end))
+    old_begin -= old_begin % hour_us
+    old_end += -old_end % hour_us  # This rounds up.
+    return old_begin, old_end

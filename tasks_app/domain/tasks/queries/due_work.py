@@ -1,15 +1,16 @@
 """Tells a worker that runs with `--burst` whether anything is left for it.
 
-One statement reads every kind of work. With several, a task could move from one kind to another unseen.
-The clock is read before that statement, so a row that is written in between would not look due yet. The filters
-therefore also match the rows that were due at the time of their own last change.
+The worker exits when the answer is NOTHING, so that answer must not miss work that is on its way. There are two races:
 
-A queue or fairness key is *closed* while it is paused or on hold. A `Wait` is the row of a task that has suspended
-itself or was postponed, and a `Plan` is a schedule.
+- A task can move from one kind of work to another, for example when a sweep makes it ready. Separate queries could miss
+  it in both places, so one statement checks every kind.
+- The clock is read before that statement. A row that is written in between may be due at once, but later than the time
+  that was read. So some filters also match a row that was already due when it was written.
 """
 
 from collections.abc import Collection
 from enum import Enum
+from typing import Any
 
 from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Subquery, Value, When
 
@@ -59,8 +60,9 @@ def find(
     namespace = Namespace.objects.get(pk=principal.namespace_id)
     queues = Queue.objects.filter(namespace=namespace, pk__in=queue_ids).annotate(closed=_is_paused_or_held(now_us))
     is_closed = dict(queues.values_list("pk", "closed"))
+    existing_queues = list(is_closed)
     served = list(_unpaused_handlers(namespace, handlers).values_list("pk", flat=True))
-    tasks = Task.objects.filter(queue_id__in=list(is_closed))
+    tasks = Task.objects.filter(queue_id__in=existing_queues)
 
     # Tasks that the worker runs or could run.
     open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
@@ -82,16 +84,12 @@ def find(
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
     sequences = TaskSequence.objects.filter(namespace_id=namespace.pk, recheck_at__lte=now_us)
-    # A waiting parent watches one child, `child_id`. Once that has ended, maintenance must look at the parent.
-    live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
-    # Not a join, which could begin by reading every task of the queues.
-    waits = Wait.objects.alias(queue=Subquery(Task.objects.filter(pk=OuterRef("task_id")).values("queue_id")))
-    parents = waits.filter(~Exists(live_child), child_id__isnull=False, queue__in=list(is_closed))
+    parents = _parents_to_check(existing_queues)
 
     # An inquiry is open while it has a `due_at`. It is being asked if its latest question has no answer yet.
     is_to_be_asked = Q(due_at__lte=now_us) | Q(due_at=F("opened_at"))
     is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
-    inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=list(is_closed), handler_ref__in=served)
+    inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=existing_queues, handler_ref__in=served)
 
     kind = Case(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
@@ -101,6 +99,20 @@ def find(
         default=Value(Due.NOTHING.value),
     )
     return Due(Namespace.objects.annotate(due=kind).values_list("due", flat=True).get(pk=namespace.pk))
+
+
+def _parents_to_check(queue_ids: list[str]) -> QuerySet[Wait]:
+    """Returns the waits of the parent tasks that maintenance must look at.
+
+    A parent that waits for its children watches one of them, `child_id`. When that child has ended, maintenance checks
+    whether the parent can continue.
+    """
+    live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
+    # The queue comes from a subquery, because a join could begin by reading every task of the queues.
+    waits: QuerySet[Any] = Wait.objects.alias(
+        queue=Subquery(Task.objects.filter(pk=OuterRef("task_id")).values("queue_id"))
+    )
+    return waits.filter(~Exists(live_child), child_id__isnull=False, queue__in=queue_ids)
 
 
 def _unpaused_handlers(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> QuerySet[Handler]:
@@ -124,7 +136,10 @@ def _has_closed_key(now_us: int) -> Exists:
 
 
 def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
-    """Returns the tasks that are SCHEDULED only because a worker postponed them, or their restarts are throttled."""
+    """Returns the tasks that are SCHEDULED only because a worker postponed them, or their restarts are throttled.
+
+    The `Wait` row of such a task has the time at which the task itself wanted to continue, and that time has passed.
+    """
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
     return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 

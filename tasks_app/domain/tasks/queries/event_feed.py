@@ -4,12 +4,14 @@ An event gets its position after it is committed. The next reader of the feed as
 `EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
 is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
 
-To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. Events without a
-position are *unsequenced*, and the *head* is the last position assigned. A reader can ask for only the events `since`
-some time, where 0 means all events. Such a reader does not sequence the older events, so they can get later positions.
+To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. The *head* is
+the last position assigned. `read_feed` first reads the events that have a position. If they do not fill its page, it
+calls `sequence` for the next batch, and reads again.
 
-IDs begin with a time, and `ids.id_floor` is the lowest ID of a time. Only PostgreSQL can seek to an ID among the
-unsequenced events (`seeks_among_nulls`). The other databases find the recent ones by reading backwards from the newest.
+A feed that nobody has read can have a long history of unsequenced events. A reader that wants only new events should
+not have to sequence all of those. So it gets a time, `since`, from `start_now` or `start_before_end`, and sequences and
+reads only the events from that time on. A `since` of 0 means all events. Event IDs begin with their time, so queries
+express `since` as the lowest possible ID of that time, `ids.id_floor`.
 """
 
 from collections import defaultdict, deque
@@ -104,7 +106,8 @@ def start_after(principal: Principal, event_id: str) -> int:
     if found is None:
         return 0
     position = head if found.position is None else found.position
-    # A reader with a `since` may have skipped this event and sequenced newer ones, which then have lower positions.
+    # Newer events can have lower positions than this one, if a reader with a `since` sequenced them and skipped this
+    # one. Reading must then start before the lowest position of any newer event.
     later = using_index(Event.objects.filter(event_id__gt=event_id), PRIMARY)
     first = later.aggregate(first=Min("position", filter=Q(namespace_id=principal.namespace_id)))["first"]
     return position if first is None else min(position, int(first) - 1)
@@ -113,7 +116,9 @@ def start_after(principal: Principal, event_id: str) -> int:
 def start_now(namespace_id: str) -> Place:
     """Returns the place from which a reader gets every event that commits from now on.
 
-    Time alone cannot tell a recent event from one that has yet to commit, so the recent ones get their positions first.
+    An event that has yet to commit can have a time in the recent past, so `since` must be that early. The reader would
+    then also get the recent events that have already committed. To prevent that, they are sequenced here, and the
+    reader starts after their positions.
     """
     since = committed_until()
     for _ in range(ROUNDS_MAX):
@@ -128,7 +133,8 @@ def start_now(namespace_id: str) -> Place:
 
 def start_before_end(namespace_id: str, count: int) -> Place:
     """Returns a place from which a reader gets at least the last `count` events, and all later ones."""
-    # The position is read first, so an event that gets its own between the two reads comes after it.
+    # The last events may be sequenced or not, so this goes back by `count` among both kinds. The sequenced ones are
+    # read first. An event that is sequenced between the two reads then comes after `position`, and is not missed.
     numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
     position = numbered.order_by("-position").values_list("position", flat=True)[count : count + 1].first() or 0
     with reading() as tx:
@@ -136,7 +142,8 @@ def start_before_end(namespace_id: str, count: int) -> Place:
         skipped = tx.row(f"{_newest_sql(tx, 1)} OFFSET {count}", [namespace_id])
     if skipped is None:
         return Place(position)
-    return Place(position, min(ids.time_of(skipped[0]) - _ID_LEAD_US, committed_until()))
+    since = min(ids.time_of(skipped[0]) - _ID_LEAD_US, committed_until())
+    return Place(position, since)
 
 
 def committed_until() -> int:
@@ -150,10 +157,10 @@ def head_position(namespace_id: str) -> int:
 
 
 def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
-    """Whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
+    """Returns whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
     with reading() as tx:
         head = "SELECT position FROM orbit_event_head WHERE namespace_id = %s"
-        if since and not tx.dialect.seeks_among_nulls:
+        if _must_read_backwards(tx, since):
             unsequenced = _newest_sql(tx, 1)
         else:
             unsequenced = _unsequenced_sql(tx, "event_id", _unsequenced_start(namespace_id, since), 1)
@@ -181,6 +188,7 @@ class _Unsequenced(NamedTuple):
 
 
 def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
+    """Gives the next batch of events their positions, moves the head past them, and returns how many there were."""
     # Locked until COMMIT, so later positions are assigned only after these are visible to readers.
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
     placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))
@@ -206,12 +214,21 @@ def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> l
 
     In another order, a task's later revision could get its position first.
     """
-    if since and not tx.dialect.seeks_among_nulls:
+    if _must_read_backwards(tx, since):
         recent = _all_unsequenced_since(tx, namespace_id, since)
         if recent is not None:
             return recent[:limit]
     start_us = _unsequenced_start(namespace_id, since)
     return [event_id for (event_id,) in tx.rows(_unsequenced_sql(tx, "event_id", start_us, limit), [namespace_id])]
+
+
+def _must_read_backwards(tx: Tx, since: int) -> bool:
+    """Returns whether the unsequenced events from `since` on are best found by starting at the newest one.
+
+    Only PostgreSQL can seek to an ID among the unsequenced events. Reading forwards, the other databases would first
+    pass over the whole history.
+    """
+    return bool(since) and not tx.dialect.seeks_among_nulls
 
 
 def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
@@ -231,7 +248,8 @@ def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] |
 def _unsequenced_start(namespace_id: str, since: int) -> int | None:
     """Returns the time from which to search for events without a position, or None to search from the beginning.
 
-    It is `since`, or the time that `databases/bookmarks.py` remembers for this index, if that is later.
+    It is `since`, or the bookmark of this index if that is later. The bookmark skips the dead index entries of events
+    that have already been sequenced.
     """
     first_time = partial(_first_unsequenced_time, namespace_id, since)
     bookmark_us = start_time(("event_unsequenced", namespace_id, since), first_time) or 0
@@ -239,6 +257,7 @@ def _unsequenced_start(namespace_id: str, since: int) -> int | None:
 
 
 def _first_unsequenced_time(namespace_id: str, since: int, tx: Tx, start_us: int) -> int | None:
+    """Returns the time of the first unsequenced event from `start_us` on. It is called to refresh the bookmark."""
     row = tx.row(_unsequenced_sql(tx, "created_at", max(start_us, since), 1), [namespace_id])
     return None if row is None else int(row[0])
 
@@ -264,7 +283,8 @@ def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_
 
     That way, the order of one task's events does not depend on where the batch ends.
     """
-    # With `since` or a bookmark, the batch may not begin at the oldest event, so its tasks may have earlier ones.
+    # With `since` or a bookmark, the batch may not begin at the oldest unsequenced event. The search for its tasks'
+    # other events must then include earlier IDs.
     may_skip_events = since or bookmarks.has_old_snapshot
     event_ids = _unsequenced_ids(tx, namespace_id, limit, since)
     if not event_ids:
@@ -284,7 +304,8 @@ def in_order(events: Iterable[_Unsequenced]) -> list[_Unsequenced]:
     """Sorts events by time, and the events of each task by revision.
 
     A transaction may read the clock before it waits for a lock, so the later of two changes to a task can have the
-    earlier time. Such events are swapped with each other.
+    earlier time. So the times only decide which places in the list belong to each task. The task's events then fill
+    those places in the order of their revisions.
     """
     by_time = sorted(events)
     by_task: dict[str, deque[_Unsequenced]] = defaultdict(deque)

@@ -87,9 +87,9 @@ class _Scan:
     """What a search reads."""
 
     index: _TaskIndex | _TagIndex
-    served_by_index: list[Query]
-    checked_per_row: list[Query]
-    alternative: IndexRange | None  # is read instead if it has few tasks
+    served_by_index: list[Query]  # the conditions that select the range to scan
+    checked_per_row: list[Query]  # the remaining conditions of the filter
+    alternative: IndexRange | None  # a range of another index, which is read instead if it has few tasks
 
 
 def _scan_of_tasks(conditions: Conditions) -> _Scan:
@@ -122,8 +122,9 @@ class _Search:
         scanned_rows = alternative_rows_max = 0
         while True:
             unscanned = self._conditions_after(after)
-            # The alternative is considered before the first chunk, and again after 1, 2, 4, 8, ... chunks, each time
-            # with twice the limit. A backlog of 20,000 tasks is thus found without scanning a history of millions.
+            # The longer the scan takes, the larger an alternative is worth reading. So its size is checked before the
+            # first chunk, and again after 1, 2, 4, 8, ... chunks, each time against twice the limit. A backlog of
+            # 20,000 tasks is thus found without scanning a history of millions.
             if alternative is not None and scanned_rows >= alternative_rows_max:
                 alternative_rows_max = max(LIST_SCAN_ROWS, 2 * scanned_rows)
                 if self._has_at_most(alternative, alternative_rows_max):

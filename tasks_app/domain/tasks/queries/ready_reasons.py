@@ -57,7 +57,11 @@ def _pauses(tasks: Sequence[Task]) -> dict[tuple[str, str], HandlerPause]:
 
 
 def _key_gates(tasks: Sequence[Task]) -> dict[tuple[str, str | None], KeyGate]:
-    """Returns the gates of the tasks' fairness keys, by queue ID and key."""
+    """Returns the gates of the tasks' fairness keys, by queue ID and key. A gate has a key's limits and their use.
+
+    Each gate is first built from the key's settings, as if the key had no leased tasks. One query then counts the
+    reserved and running tasks of all keys, and `after` adds them to the gates.
+    """
     queues = {task.queue_id: task.queue for task in tasks if task.fairness_key is not None}
     keys = sorted({task.fairness_key for task in tasks if task.fairness_key is not None})
     if not keys:

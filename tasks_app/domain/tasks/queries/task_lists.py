@@ -25,6 +25,7 @@ def page(
     """Returns up to `limit` tasks without payloads, newest first, and the next value of `before`, or None at the end.
 
     If a filter matches few of very many tasks, the page may be short or empty although it is not the last.
+    The tasks of a sequence come in the sequence's order instead, and `before` is then a position in it.
     Raises NotFound or PermissionDenied for the queue of the filter.
     """
     conditions = _authorized_conditions(principal, wanted)
@@ -72,6 +73,7 @@ def _page_of_children(
 
     With results, the page ends as soon as their size reaches `CHILD_RESULTS_BYTES_MAX`.
     """
+    # The caller may name the parent by its reference. If no task has that reference, it is taken as the task's ID.
     id_or_reference = wanted.parent_task_id
     by_reference, reference_params = newest_task_query(principal.namespace_id, id_or_reference)
     of_parent = (f"c.parent_id = COALESCE(({by_reference}), %s)", [*reference_params, id_or_reference])

@@ -1,5 +1,9 @@
 """Explains why a task is waiting: the first claim condition that is not met, and when or how it will be met.
 
+`explain` checks, in this order, the task's sequence, its time (`by_time`), the pauses and limits (`by_conditions`), and
+the workers' slots (`by_slots`). If none of them stops the task, it counts the tasks ahead of it. Each `by_…` function
+returns a reason or None. Those three get their inputs as arguments, so that `ready_reasons.py` can use them for lists.
+
 The rows are read separately and without locks, so the result may be out of date. Use it only for display.
 """
 
@@ -163,7 +167,8 @@ def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
     if by_key is not None and by_key.reason is Reason.KEY_HELD:
         return by_key
 
-    if workers is not None and not workers:
+    lacks_worker = workers is not None and len(workers) == 0  # With None, nothing is known about workers.
+    if lacks_worker:
         return Waiting(Reason.NO_COMPATIBLE_WORKER, _needs_of(task))
     return by_key or _by_permits(task, now_us)
 
@@ -220,13 +225,14 @@ def _behind_others(task: Task) -> Waiting:
         ahead = _ahead(tx, task)
     place: dict[str, Any] = {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX}
     if task.queue.has_fairness_keys:
-        place["scope"] = "key"
+        place["scope"] = "key"  # Only the tasks with the same fairness key were counted.
     if task.fairness_key is not None:
         place["fairness_key"] = task.fairness_key
     return Waiting(Reason.BEHIND_OTHERS, place)
 
 
 def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
+    """Returns a reason that names the sequence's head, or None if the sequence has ended in the meantime."""
     sequence = TaskSequence.objects.filter(pk=sequences.sequence_id(namespace_id, key))
     head = Task.objects.filter(pk=Subquery(sequence.values("head_id")[:1])).only(*_HEAD_COLUMNS).first()
     if head is None:
@@ -356,11 +362,8 @@ def _ahead(tx: Tx, task: Task) -> int:
 
     Fairness keys take turns, so only tasks with the same key are ahead. Tasks without a key count as one group.
     """
-    index, same_key, keys = "task_to_claim", "", []
-    if task.fairness_key is not None:
-        index, same_key, keys = "task_of_fairness_key", " AND fairness_key = %s", [task.fairness_key]
-    elif task.queue.has_fairness_keys:
-        index, same_key = "task_of_fairness_key", " AND fairness_key IS NULL"
+    same_key, key_params = _same_key_condition(task)
+    index = "task_of_fairness_key" if same_key else "task_to_claim"
     # Some engines follow this index only if ORDER BY begins with the key's column.
     key_order = tx.dialect.null_order("fairness_key") if same_key else ""
     hint = tx.dialect.force_index(index)
@@ -375,7 +378,7 @@ def _ahead(tx: Tx, task: Task) -> int:
     total = 0
     paused = paused_handlers.in_queue(tx, task.queue_id)
     for lane in (Lane.OPEN, Lane.KEYED):  # the lanes that claims read
-        prefix = [task.queue_id, TaskState.READY.value, *keys, lane.value]
+        prefix = [task.queue_id, TaskState.READY.value, *key_params, lane.value]
         # The loop steps from each handler with READY tasks to the next. 0 is below every reference.
         handler_ref = 0
         while total <= AHEAD_MAX:
@@ -395,3 +398,12 @@ def _ahead(tx: Tx, task: Task) -> int:
             )
             total += int(count)
     return total
+
+
+def _same_key_condition(task: Task) -> tuple[str, list[str]]:
+    """Returns the SQL and parameters that select the task's fairness key. Both are empty if its queue has no keys."""
+    if task.fairness_key is not None:
+        return " AND fairness_key = %s", [task.fairness_key]
+    if task.queue.has_fairness_keys:
+        return " AND fairness_key IS NULL", []
+    return "", []

@@ -80,11 +80,11 @@ def line(entry: Entry, *, may_read_payload: bool) -> EvidenceLine:
     ]
     # The status is shown after the request, or else first. In a REPORT it is a storage node's status code, and in other
     # entries it is an HTTP status.
-    place = 1 if "request" in entry else 0
+    status_index = 1 if "request" in entry else 0
     if "status" in entry and kind == Kind.REPORT:
-        facts.insert(place, (_("Reported status"), status_label(DISPLAY_STATUSES[NodeStatus(entry["status"])])))
+        facts.insert(status_index, (_("Reported status"), status_label(DISPLAY_STATUSES[NodeStatus(entry["status"])])))
     elif "status" in entry:
-        facts.insert(place, (_("HTTP status"), str(entry["status"])))
+        facts.insert(status_index, (_("HTTP status"), str(entry["status"])))
     facts += [(name, str(value)) for name, value in entry.items() if name not in (*_FACTS, "kind", "at", "status")]
     at = to_datetime(parse_rfc3339(entry["at"]))
     return EvidenceLine(exact_time(at), _KINDS.get(kind, kind), facts)
@@ -105,11 +105,11 @@ def caution(decision: Decision, entries: Sequence[Entry]) -> StrOrPromise | None
         return None
     if not lookups:
         return _("The upstream service has not been checked yet. Use “Check upstream” first.")
-    found = lookups[-1].get("found")
+    upstream_has_gid = lookups[-1].get("found")
     if "known_generation" in lookups[-1]:  # present only if the upstream named another operation id
         return _("The last check found this gid under a different operation. It does not show the outcome of this one.")
-    if decision is Decision.NOT_SUBMITTED and found:
+    if decision is Decision.NOT_SUBMITTED and upstream_has_gid:
         return _("The last check found this gid in the upstream service.")
-    if decision is Decision.SUBMITTED and not found:
+    if decision is Decision.SUBMITTED and not upstream_has_gid:
         return _("The last check did not find this gid in the upstream service.")
     return None

@@ -88,8 +88,8 @@ class NodeFilter(admin.SimpleListFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Lists only the selected node, because there can be many nodes."""
-        own = filter_by_tenant(request, StorageNode.objects.filter(pk=self.value()), "namespace_id")
-        return [(node.pk, node.name) for node in own]
+        selected_nodes = filter_by_tenant(request, StorageNode.objects.filter(pk=self.value()), "namespace_id")
+        return [(node.pk, node.name) for node in selected_nodes]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[OperationIntent]) -> QuerySet[OperationIntent]:
         if self.value() is None:

@@ -183,8 +183,8 @@ class OperationReconcile(_OperationChange):
         with suppress(NotFound):
             data["operation"] = self.shown(operations.get(namespace_id, parsed_gid))
         if looked_up is not None:  # Only LOOKUP returns a result.
-            named = {} if looked_up.operation_id is None else {"operation_id": looked_up.operation_id}
-            lookup = {"found": looked_up.found, **named, **looked_up.evidence}
+            operation_id_member = {} if looked_up.operation_id is None else {"operation_id": looked_up.operation_id}
+            lookup = {"found": looked_up.found, **operation_id_member, **looked_up.evidence}
             data["lookup"] = self.readable(lookup, contents=looked_up.evidence.keys())
         return self.respond(data)
 

@@ -81,9 +81,9 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
         storage_node__isnull=False, namespace_id__in={connected.namespace_id for connected in connections}
     )
     local_ids = {connected.connection_id for connected in connections}
-    sent = rows.values_list("storage_node_id", "sent_connection_id").distinct()
+    node_and_connection_ids = rows.values_list("storage_node_id", "sent_connection_id").distinct()
     # A command is unsent unless it was marked as sent on one of these connections.
-    node_ids = {node_id for node_id, connection_id in sent if connection_id not in local_ids}
+    node_ids = {node_id for node_id, connection_id in node_and_connection_ids if connection_id not in local_ids}
     return [connected for connected in connections if connected.storage_node_id in node_ids]
 
 

@@ -118,13 +118,13 @@ def take_due() -> list[Notification]:
 
     def run(tx: Tx) -> list[Notification]:
         rows = Notification.objects.filter(next_attempt_at__lte=tx.now_us).order_by("next_attempt_at")
-        taken = list(rows.select_for_update(skip_locked=True)[: limits.NOTIFY_BATCH])
+        batch = list(rows.select_for_update(skip_locked=True)[: limits.NOTIFY_BATCH])
         if settings.ORBIT.notify_all_changes:
-            taken = _postpone_successors(tx, taken)
-        Notification.objects.filter(pk__in=[row.pk for row in taken]).update(
+            batch = _postpone_successors(tx, batch)
+        Notification.objects.filter(pk__in=[row.pk for row in batch]).update(
             attempts=F("attempts") + 1, next_attempt_at=tx.now_us + _SENDING_MS * US_PER_MS
         )
-        return taken
+        return batch
 
     due = run_transaction(run)
     if due:

@@ -55,16 +55,18 @@ def page(
     elif behind is not None:
         intents = intents.filter(operation_id__lt=behind)
 
-    wanted = limit + 1  # The extra operation shows whether there is another page.
+    fetch_count = limit + 1  # The extra operation shows whether there is another page.
     if requester is not None:
-        intents = _of_requester(intents, namespace_id, requester, wanted)
-    found = list(intents[:wanted])
+        intents = _of_requester(intents, namespace_id, requester, fetch_count)
+    operations = list(intents[:fetch_count])
     includes_imported = not states or IntentState.SUBMITTED in states  # They all count as SUBMITTED.
-    if len(found) < wanted and includes_imported:
-        found += map(_unsaved_intent, imported.select_related("storage_node").order_by("-pk")[: wanted - len(found)])
-    if len(found) < wanted:
-        return found, None
-    return found[:limit], _cursor_of(found[limit - 1])
+    if len(operations) < fetch_count and includes_imported:
+        operations += map(
+            _unsaved_intent, imported.select_related("storage_node").order_by("-pk")[: fetch_count - len(operations)]
+        )
+    if len(operations) < fetch_count:
+        return operations, None
+    return operations[:limit], _cursor_of(operations[limit - 1])
 
 
 def _cursor_of(intent: OperationIntent) -> str:
@@ -94,9 +96,9 @@ def _of_requester(
     """
     unhinted = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
     downloads = using_index(unhinted, "lifecycle_task_of_requester")
-    found = _search_newest_intents(intents, downloads, requester, count)
-    if found is not None:
-        return found
+    among_newest = _search_newest_intents(intents, downloads, requester, count)
+    if among_newest is not None:
+        return among_newest
     return _search_all_downloads(intents, downloads, count)
 
 

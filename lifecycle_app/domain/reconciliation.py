@@ -120,23 +120,23 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
 def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditContext) -> None:
     """Restarts the download on the least loaded of the other connected storage nodes."""
     task = transitions.lock_task(intent)
-    current = task.storage_node_id or ""
-    seen = verdict.seen_storage_node_id
-    if seen is not None and seen != current:
+    current_node_id = task.storage_node_id or ""
+    seen_node_id = verdict.seen_storage_node_id
+    if seen_node_id is not None and seen_node_id != current_node_id:
         raise _changed(verdict, intent.operation_id, intent.state)
     load = delivery.unfinished_rows(tx, intent.namespace_id)  # a count for each connected storage node, by its id
-    load.pop(current, None)
+    load.pop(current_node_id, None)
     if not load:
         raise FailedPrecondition(
             "no other storage node of the namespace is connected",
             details=[{"field": "decision", "reason": "no other storage node is connected"}],
         )
-    chosen = delivery.least_loaded(load)
+    new_node_id = delivery.least_loaded(load)
     # Both columns describe the old node: the revision of its last report, and whether it used the old protocol.
     transitions.update(tx, intent, last_revision=0, legacy=False)
-    columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": chosen}
+    columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": new_node_id}
     transitions.set_status(tx, intent, task, DisplayStatus.SUBMITTED, **columns)
-    transitions.write_audit(tx, intent, context, storage_node_id=chosen)
+    transitions.write_audit(tx, intent, context, storage_node_id=new_node_id)
 
 
 def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> LookupResult:

@@ -111,12 +111,12 @@ def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]
     An imported download has no intent until its first report. Its new intent then *adopts* the operation id in that
     report. So only the ids of gids without an intent are checked.
     """
-    named = []
+    reported_ids = []
     for entry in report.tasks:
         if entry.operation_id and entry.gid not in intents and ids.is_id(entry.operation_id):
-            named.append(entry.operation_id)
+            reported_ids.append(entry.operation_id)
     ids_in_use: set[str] = set()
-    for batch in batches(named):
+    for batch in batches(reported_ids):
         ids_in_use.update(OperationIntent.objects.filter(operation_id__in=batch).values_list("operation_id", flat=True))
     return ids_in_use
 

@@ -96,8 +96,8 @@ def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[No
     """
     of_gids = Notification.objects.filter(namespace_id=namespace_id, gid__in={change.gid for change in batch})
     # Position and id are compared in Python. In SQL, they could lead to an index scan of the namespace's whole history.
-    found = of_gids.only("pk", "position")
-    skipped = [change for change in found if change.position is None and change.pk < batch[0].pk]
+    all_changes = of_gids.only("pk", "position")
+    skipped = [change for change in all_changes if change.position is None and change.pk < batch[0].pk]
     return sorted(skipped, key=attrgetter("pk"))
 
 

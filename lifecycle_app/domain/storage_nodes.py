@@ -128,8 +128,8 @@ def clear_stale_connections(owner: Owner, connections: Collection[Connected]) ->
             connection_id__isnull=False, connected_at__lt=tx.now_us - STALE_CONNECTION_SECONDS * US_PER_SECOND
         )
     open_ids = {connected.connection_id for connected in connections}
-    listed = old.values_list("pk", "connection_id")
-    stale = {node_id: connection_id for node_id, connection_id in listed if connection_id not in open_ids}
+    recorded_connections = old.values_list("pk", "connection_id")
+    stale = {node_id: connection_id for node_id, connection_id in recorded_connections if connection_id not in open_ids}
     if stale:
         rows = StorageNode.objects.filter(pk__in=list(stale), connection_id__in=list(stale.values()))
         run_transaction(lambda tx: rows.update(connection_id=None, disconnected_at=tx.now_us))
@@ -176,5 +176,7 @@ def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
     with_work = rows.alias(last_status=Subquery(statuses[:1])).filter(last_status__gt=DisplayStatus.COMPLETE)
     with reading() as tx:
         # `disconnected_at` is NULL if the server died without recording the end of the connection.
-        ended = Q(disconnected_at__isnull=True) | Q(disconnected_at__lt=tx.now_us - OFFLINE_SECONDS * US_PER_SECOND)
-        return with_connected(tx, with_work).filter(ended, is_connected=False)
+        not_recently_disconnected = Q(disconnected_at__isnull=True) | Q(
+            disconnected_at__lt=tx.now_us - OFFLINE_SECONDS * US_PER_SECOND
+        )
+        return with_connected(tx, with_work).filter(not_recently_disconnected, is_connected=False)

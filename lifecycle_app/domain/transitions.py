@@ -207,8 +207,8 @@ def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: Dis
 def write_audit(tx: Tx, intent: OperationIntent, context: AuditContext, **data: Any) -> None:
     """Records what was done to an intent, and to which of its generations."""
     data = {"operation_id": intent.operation_id, **data, **context.data}
-    more = {"namespace_id": intent.namespace_id, "reason": context.reason, "data": data}
-    audit.write(tx, context.actor, context.action, OBJECT_TYPE, str(intent.gid), **more)
+    details = {"namespace_id": intent.namespace_id, "reason": context.reason, "data": data}
+    audit.write(tx, context.actor, context.action, OBJECT_TYPE, str(intent.gid), **details)
 
 
 class _ReportedRow(NamedTuple):

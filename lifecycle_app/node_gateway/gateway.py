@@ -113,11 +113,11 @@ class NodeGateway:
 
     def _by_namespace(self) -> dict[str, list[NodeConnection]]:
         """Groups the identified connections that are not closing by namespace, oldest first."""
-        found: dict[str, list[NodeConnection]] = defaultdict(list)
+        groups: dict[str, list[NodeConnection]] = defaultdict(list)
         for connection in self._open:
             if connection.connected is not None and not connection.is_closing:
-                found[connection.connected.namespace_id].append(connection)
-        return found
+                groups[connection.connected.namespace_id].append(connection)
+        return groups
 
     def _would_be_largest(self, namespace_id: str | None) -> bool:
         """Whether this namespace, with one more connection, would have at least as many as any other.

@@ -148,12 +148,12 @@ class _Members:
         return node.text
 
     def integer(self, key: str, minimum: int, maximum: int) -> int:
-        written = self.node(key, "number", "an integer").raw
-        if _INTEGER.fullmatch(written) is None:
+        digits = self.node(key, "number", "an integer").raw
+        if _INTEGER.fullmatch(digits) is None:
             raise _Invalid(f"{key} must be an integer")
-        if not minimum <= int(written) <= maximum:
+        if not minimum <= int(digits) <= maximum:
             raise _Invalid(f"{key} must be between {minimum} and {maximum}")
-        return int(written)
+        return int(digits)
 
 
 def _spelling(name: str) -> str:

@@ -1,7 +1,8 @@
 """The WebSocket endpoint of storage nodes, `/v1/nodes/connect`: each binary message holds whole frames.
 
 A *storage node* is a machine that downloads and keeps the files. `NodeConnection` speaks the protocol. This module
-authenticates the handshake and moves the bytes.
+authenticates the handshake and moves the bytes. The *gateway* tracks this process's connections and limits their
+number.
 """
 
 import asyncio
@@ -95,8 +96,9 @@ async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
     if not (token := handshakes.bearer_token(scope)):
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
-        # The pool shares its threads among keys, and other jobs use an application's id as their key. If the key were
-        # the bare token, an anonymous client could send such an id and use up that application's share.
+        # The pool gives each `key` a share of its threads. Authenticated work uses its application's id as the key.
+        # The tuple can never equal such an id. With the bare token as the key, a client could send an application's id
+        # as its token, and use up that application's share.
         return await gateway.pool.run(partial(storage_nodes.authenticate_node, token), key=("token", token))
     except Unauthenticated:
         raise _Refused(CloseReason.UNAUTHENTICATED) from None

@@ -171,8 +171,9 @@ class LifecycleMaintenance:
     def _beat_failed(self, error: Exception) -> None:
         """Logs a failed heartbeat, and notes for `problem` whether the database has refused to write it."""
         if is_lost(error) and not self._is_commit_overdue():
-            # `/readyz` notices a lost connection by its own query, and also notices at once when the outage ends. If
-            # the outage counted as a slow commit, the server would stay unready until its next heartbeat.
+            # A lost connection does not count as a slow commit. `/readyz` notices the outage by its own query, and
+            # succeeds as soon as it ends. A slow commit would keep the server unready until its next heartbeat. But a
+            # commit that is overdue already stays so, until a heartbeat succeeds.
             self._uncommitted_since = None
         code = error_code(error)
         is_transient = is_lost(error) or code in ROLLED_BACK_CODES

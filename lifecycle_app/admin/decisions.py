@@ -69,6 +69,7 @@ def _action(
         if looked_up is None:  # Only LOOKUP returns a result.
             is_deleted = not OperationIntent.objects.filter(pk=intent.pk).exists()
             return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_deleted=is_deleted)
+        # A deleted gid can be submitted again with a new operation id, so the upstream's record may be another one.
         if looked_up.is_other_generation(intent.operation_id):
             return Outcome(_("The upstream service has this gid, but from a different operation."))
         if looked_up.found:

@@ -71,6 +71,7 @@ def _nodes_with(credential_id: str) -> list[str]:
     return list(connected_nodes.order_by("name").values_list("name", flat=True))
 
 
+# The admin calls this function to warn an operator who is about to revoke a credential.
 credentials.register_connection_lookup(_nodes_with)
 
 

@@ -38,6 +38,9 @@ _REQUESTER: Final[Schema] = text(
     1, limits.REQUESTER_LENGTH_MAX, description="Printable characters, compared byte for byte."
 )
 
+# One fact that helps an operator to decide an operation's outcome. Each description begins with the kinds of evidence
+# that have the member: SUBMIT is the submission, LOOKUP a later query to the upstream, and RECOVERED a server's crash
+# during the submission. REPORT and NODE_ERROR come from the *storage node*, the machine that downloads the files.
 _EVIDENCE: Final[Schema] = open_object(
     required={"kind": one_of([kind.value for kind in Kind]), "at": ref("Instant")},
     optional={
@@ -64,6 +67,8 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
     "OperationRequest": request_object(
         ["gid", "name", "requester"], gid=_GID, name=text(1, limits.NAME_LENGTH_MAX), requester=_REQUESTER
     ),
+    # `state` is Orbit's record of the submission, and `status` is what users see. `last_revision` is the number of the
+    # storage node's newest report. `legacy` is true if reports without an operation id apply to this operation.
     "Operation": response_object(
         [
             *("name", "requester", "operation_id", "delete_operation_id", "status", "status_text", "progress"),
@@ -90,6 +95,7 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         ),
     ),
     "Favorite": response_object(gid=_GID, requester=STRING, created_at=ref("Instant")),
+    # An operator's decision. It is refused unless `operation_id` and `state` are still the current values.
     "OperationReconcileRequest": request_object(
         ["operation_id", "state", "decision", "reason"],
         operation_id=ref("Id"),
@@ -97,6 +103,7 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         decision=one_of(Decision.values),
         reason=text(1, REASON_LENGTH_MAX),
     ),
+    # The result of the decision LOOKUP, which asks the upstream whether it has the gid.
     "Lookup": response_object(
         ["operation_id", "request", "status", "answer", "elapsed_ms", "contents_hidden"],
         found=BOOLEAN,

@@ -81,7 +81,8 @@ class Operations(_OperationChange):
         name, requester = fields.required_string("name"), fields.required_string("requester")
         _require_printable("name", name, limits.NAME_LENGTH_MAX)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
-        # A deleted gid can be requested again. A `Generation` is one such request, with its own operation id.
+        # A `Generation` is one request for a gid. It has its own operation id, because a deleted gid can be requested
+        # again. `current_owner()` names this process, so that another one can take over if it dies during the call.
         generation = Generation(self.principal.namespace_id, gid, name, requester, current_owner(), self.actor)
         # This calls the upstream. It returns SUBMITTED or UNKNOWN, and raises for any other outcome.
         is_submitted = generation.create(configured_upstream()) is IntentState.SUBMITTED
@@ -230,7 +231,8 @@ def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[st
     """Builds an operation's document, without the members that have no value.
 
     The intent's `task` is the row that has the name and progress. A deleted operation has none, so each `row and …`
-    member is then None and is left out. An imported download comes with an unsaved intent, whose operation id is empty.
+    member is then None and is left out. A download that was inserted directly into the database has no stored intent.
+    The domain makes a temporary one for it, whose operation id is empty and is left out too.
     """
     row = intent.task
     members = {

@@ -41,8 +41,9 @@ from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
 
-# The states that this generation can be in when the upstream's response arrives. CALL_MAY_BE_OPEN is SUBMITTING and
-# UNKNOWN. If the generation is in none of these states, an operator has marked it as not submitted.
+# The states that the intent can be in when the upstream's response arrives. CALL_MAY_BE_OPEN is SUBMITTING and UNKNOWN.
+# During a slow call, recovery can make the intent UNKNOWN, and an operator can then decide it. The decision "submitted"
+# leads to the other two states here. The decision "not submitted" releases the intent, so that no state matches.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
 _RESOLVED_OTHERWISE = "the operation was resolved by another request or process during the submission"
 
@@ -85,6 +86,7 @@ class Generation:
                 # SUBMITTING may or may not be committed, and the call was not made. Recovery resolves the intent.
                 raise Unavailable() from error
             except Exception:
+                # Nothing was submitted, because `_call` turns an error of the submission itself into an outcome.
                 self._release_reservation()
                 raise
             crash_points.point("lifecycle.create.answered")
@@ -136,7 +138,7 @@ class Generation:
         )
         context = AuditContext(self.actor, "operation.create", data={"requester": self.requester})
         transitions.reserve(tx, task, deleted_intent, context, operation_id=self.operation_id, owner=self.owner)
-        # This counts the new reservation too, and raises WeekRowMissing for `_reserve` to handle.
+        # The check expects the new reservation to exist already. If it raises WeekRowMissing, `_reserve` retries.
         metering.check_weekly_limit(tx, self.namespace_id, self.requester)
         crash_points.point("lifecycle.create.before_reserved")
         return True
@@ -152,7 +154,8 @@ class Generation:
         if existing is not None and existing.state != IntentState.DELETED:
             raise _already_exists(state=existing.state, operation_id=existing.operation_id)
         if existing is None and has_row:
-            raise _already_exists(state=IntentState.SUBMITTED.value)  # An imported download has a row but no intent.
+            # A download that was inserted directly into the database has a row but no intent. It counts as submitted.
+            raise _already_exists(state=IntentState.SUBMITTED.value)
         return existing
 
     # -- Transaction 2 and the call

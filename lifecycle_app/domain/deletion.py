@@ -37,12 +37,11 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         if task is None:
             raise NotFound(ABSENT)
         if intent is None:
-            # The first read locked nothing, so another transaction may have added the intent while this one waited for
-            # the row.
+            # There was no intent to lock, so another transaction may have added one while this one waited for the row.
             intent = transitions.lock_intent(namespace_id, gid)
-        if intent is None:  # The download was imported without an intent, so it gets one now.
+        if intent is None:  # The row was inserted directly into the database, so `adopt` creates its intent now.
             intent = transitions.adopt(tx, task)
-        if intent.state in NOT_CERTAIN:
+        if intent.state in NOT_CERTAIN:  # Orbit does not know yet whether the download's submission succeeded.
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"
             raise FailedPrecondition(
                 f"an operation in state {intent.state} cannot be deleted: it {reason}",
@@ -58,7 +57,11 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         crash_points.point("lifecycle.delete.before_requested")
 
     def retry_unless_committed(tx: Tx) -> None:
-        """Handles a lost COMMIT response. Repeating changes nothing, unless the node has confirmed meanwhile."""
+        """Repeats the request after a lost COMMIT response.
+
+        If the intent is DELETED, the first try did commit and the storage node has already confirmed it. `run` is then
+        skipped, because it would raise NotFound.
+        """
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state != IntentState.DELETED:
             run(tx)

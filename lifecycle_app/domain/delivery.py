@@ -64,7 +64,7 @@ def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
     """Counts the unfinished rows of each connected storage node, including nodes that still negotiate a protocol."""
     nodes = with_connected(tx, StorageNode.objects.filter(namespace_id=namespace_id)).filter(is_connected=True)
     load = dict.fromkeys(nodes.values_list("pk", flat=True), 0)
-    # COMPLETE sorts before every other status. The index can seek this range, whereas `<>` would read all rows.
+    # COMPLETE sorts before every other status, so `>` means "not COMPLETE". Unlike `<>`, it reads only an index range.
     rows = LifecycleTask.objects.filter(storage_node_id__in=list(load), status__gt=DisplayStatus.COMPLETE)
     return load | dict(rows.values_list("storage_node_id").annotate(Count("pk")))
 
@@ -121,7 +121,8 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
         return commands
 
     def retry_after_lost_commit() -> list[Command]:
-        # The rows may be marked as sent although nothing was sent. They would then wait for the node's next connection.
+        # If the commit took effect, the rows are marked as sent although nothing was sent. Without `include_sent`, the
+        # retry would skip them, and their commands would wait for the node's next connection.
         return run_transaction(partial(run, include_sent=True))
 
     commands = run_transaction(run, on_unknown=retry_after_lost_commit)

@@ -40,9 +40,11 @@ def add(
 ) -> None:
     """Stores a notification for each change of status, in order. The intents belong to one namespace.
 
-    A status is *announced* once the intent's current operation has a notification with it. Unless the setting
-    `notify_all_changes` is on, the webhook gets each status only when it is first announced. It then gets no *release*
-    either, which is the removal of an operation that was never submitted.
+    A status is *announced* once a notification exists with that status and the intent's operation id. By default, the
+    webhook gets a status only when it is first announced. With the setting `notify_all_changes`, it gets every change.
+
+    `is_release` says that the download is being removed because it was never submitted. The webhook gets such a change
+    only with `notify_all_changes`.
 
     `unchanged_gids` are the gids whose changes cancel out. For example, a storage node reports COMPRESSING and then
     COMPLETE for a download that is COMPLETE already. If both statuses were announced before, the report is a repeat,
@@ -114,7 +116,7 @@ def send_due() -> None:
 
 
 def take_due() -> list[Notification]:
-    """Claims the due notifications, so that no other process sends them for a while."""
+    """Returns a batch of due notifications, and postpones their next attempt so that other processes skip them."""
 
     def run(tx: Tx) -> list[Notification]:
         rows = Notification.objects.filter(next_attempt_at__lte=tx.now_us).order_by("next_attempt_at")
@@ -140,7 +142,7 @@ def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
         first_ids.setdefault((namespace_id, gid), notification_id)
     successors = {row.pk for row in due if row.pk != first_ids[row.namespace_id, row.gid]}
     # `_record_delivery` makes a successor due as soon as its predecessor is delivered. This time is the fallback for a
-    # predecessor that is delivered by a server with `notify_all_changes` off.
+    # predecessor that is delivered by a server with `notify_all_changes` off, which skips that step.
     later = tx.now_us + limits.NOTIFY_BACKOFF_MS_MAX * US_PER_MS
     postponed_count = Notification.objects.filter(pk__in=successors).update(next_attempt_at=later)
     if postponed_count:

@@ -57,6 +57,7 @@ def beat(
     """Records a heartbeat. Returns False, and records nothing, if a newer process has taken the node's name.
 
     Pass `take_name` with the first heartbeat after startup, to supersede an older process of the same name.
+    `roles`, `state` and `connections`, the number of connected workers, are stored in the node's row.
     """
 
     def run(tx: Tx) -> bool:
@@ -72,8 +73,8 @@ def beat(
             if node is not None and not take_name:
                 return False
             columns |= {"incarnation": owner.incarnation, "started_at": tx.now_us}
-            # A recovery from a backup opens inquiries, which no worker can answer until a server starts. Their waiting
-            # time therefore counts from now.
+            # This process is starting. If the database was restored from a backup, inquiries may be open that no worker
+            # could answer while no server ran. This call starts the time that they wait for an answer.
             start_waiting_for_workers(tx)
         if node is None:
             Node.objects.create(node_id=owner.node_id, **columns)

@@ -63,7 +63,7 @@ class Verdict:
 
 
 def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Upstream | None) -> LookupResult | None:
-    """`reconcile` for the admin site.
+    """Applies a decision that was made in the admin site.
 
     This function checks the permission, in case a page does not. It checks the tenant before the intent is read, so
     that an error reveals nothing about another tenant's intent.
@@ -104,7 +104,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         crash_points.point("lifecycle.reconcile.before_commit")
 
     def retry_unless_committed(tx: Tx) -> None:
-        """Handles a lost COMMIT response. Only this call can have written an entry with this decision's id."""
+        """Handles a lost COMMIT response. An audit entry with `decision_id` proves that the first try committed."""
         transitions.lock_intent(verdict.namespace_id, verdict.gid)
         entries = AuditEntry.objects.filter(
             namespace_id=verdict.namespace_id, object_type=OBJECT_TYPE, object_id=str(verdict.gid), action=_ACTION
@@ -132,7 +132,8 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
             details=[{"field": "decision", "reason": "no other storage node is connected"}],
         )
     new_node_id = delivery.least_loaded(load)
-    # Both columns describe the old node: the revision of its last report, and whether it used the old protocol.
+    # Both columns describe the old node: the number of its last report, and whether it used the old protocol. Without
+    # the reset, the new node's reports could be ignored as out of date.
     transitions.update(tx, intent, last_revision=0, legacy=False)
     columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": new_node_id}
     transitions.set_status(tx, intent, task, DisplayStatus.SUBMITTED, **columns)
@@ -168,7 +169,8 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
     intent = transitions.lock_intent(verdict.namespace_id, verdict.gid)
     if intent is None:
         if LifecycleTask.objects.of(verdict.namespace_id, verdict.gid).exists():
-            raise _changed(verdict, None, IntentState.SUBMITTED.value)  # An imported download has no operation id.
+            # This download was inserted directly into the database. It counts as SUBMITTED, and has no operation id.
+            raise _changed(verdict, None, IntentState.SUBMITTED.value)
         raise NotFound(ABSENT)
     if intent.operation_id != verdict.seen_operation_id or intent.state != verdict.seen_state:
         raise _changed(verdict, intent.operation_id, intent.state)

@@ -68,8 +68,9 @@ def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
     - is this process, `owner`, and has abandoned the intent after an error; or
     - has had no heartbeat for 30 s by the database's clock.
 
-    The first rule compares with the node's row, not with `owner`. A superseded process that is still running therefore
-    does not mistake its successor's intents for orphans.
+    The `Node` row says which process has a name now, and the first rule trusts the row rather than `owner`. Suppose
+    that this process was superseded but still runs. If it compared with its own incarnation, it would take the intents
+    of its successor for orphans.
     """
     node = Node.objects.filter(node_id=intent.owner_node_id).first()
     if node is None or node.incarnation != intent.owner_incarnation:

@@ -31,8 +31,9 @@ from tasks_app.instants import to_datetime
 Row = TypeVar("Row", OperationIntent, LifecycleTask)
 
 # An intent is UNKNOWN if Orbit cannot tell whether the external service, the upstream, accepted the download. A report
-# about it is ignored for one of these reasons, but is kept as evidence for the operator who must decide. That includes
-# a report without an operation id: Orbit never sent the node one, and the node may have got the gid from the upstream.
+# does not change such an intent. But it suggests that the upstream did accept, so if it was ignored for one of these
+# reasons, it is kept as evidence for the operator who must decide. It need not have an *operation id*, the id of one
+# request for a gid. The node may have got the gid from the upstream, and Orbit has not sent it the id.
 _IS_EVIDENCE = (IgnoredBecause.NOT_CERTAIN, IgnoredBecause.NO_OPERATION_ID)
 
 
@@ -108,8 +109,8 @@ def _lock_downloads(namespace_id: str, gids: list[int]) -> tuple[dict[int, Opera
 def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]) -> set[str]:
     """Returns the reported operation ids that a new intent cannot have, because another intent has them.
 
-    An imported download has no intent until its first report. Its new intent then *adopts* the operation id in that
-    report. So only the ids of gids without an intent are checked.
+    A download that was *imported*, by inserting its row directly, has no intent until its first report. Its new intent
+    then *adopts* the operation id in that report. So only the ids of gids without an intent are checked.
     """
     reported_ids = []
     for entry in report.tasks:

@@ -41,7 +41,7 @@ class IgnoredBecause(Enum):
 class DeleteAnswer(Enum):
     """A node's answer to a delete command."""
 
-    CONFIRMED = auto()  # The row and its marks as a favourite are deleted. The intent remains, as a tombstone.
+    CONFIRMED = auto()  # The row and its marks as a favourite are deleted. The intent remains, as DELETED.
     FAILED = auto()  # The row and the intent stay, and a retry uses the same operation id.
 
 
@@ -84,8 +84,9 @@ def decide(
         return DeleteAnswer.CONFIRMED if entry.error is None else DeleteAnswer.FAILED
     if belongs_to_other_node:
         return IgnoredBecause.OTHER_STORAGE_NODE
-    if intent is None:  # The download was imported without an intent.
-        # An id that Orbit could not have made, or that belongs to another gid, is not this row's generation.
+    if intent is None:
+        # The row was inserted directly into the database. Its new intent would take the entry's operation id, so that
+        # id must have Orbit's format and must not belong to another gid.
         if entry.operation_id is not None and not (adoptable and is_id(entry.operation_id)):
             return IgnoredBecause.OTHER_GENERATION
         return _move(task, entry, revision, last_revision=0)

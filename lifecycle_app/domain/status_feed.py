@@ -30,7 +30,8 @@ def read_feed(
 ) -> tuple[Sequence[Event | Notification], int]:
     """Returns up to `limit` entries after position `after`, and the position to continue after.
 
-    Entries from before the time `since`, in microseconds, are left out.
+    An entry is a task event or a notification. Without `with_events`, only notifications are returned. Entries from
+    before the time `since`, in microseconds, are left out.
     """
     namespace_id = principal.namespace_id
     if has_unsequenced(namespace_id, since):
@@ -45,7 +46,7 @@ def read_feed(
     entries: list[Event | Notification] = [*events, *changes[:limit]]
     entries.sort(key=attrgetter("position"))
     if len(entries) >= limit:  # The page is full, so the reader continues after its last entry.
-        end = entries[limit - 1].position or end
+        end = entries[limit - 1].position or end  # Every entry here has a position; `or` only narrows the type.
     return entries[:limit], end
 
 
@@ -95,7 +96,8 @@ def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[No
     the whole history could see a download's COMPLETE first, and its earlier DOWNLOADING afterwards.
     """
     of_gids = Notification.objects.filter(namespace_id=namespace_id, gid__in={change.gid for change in batch})
-    # Position and id are compared in Python. In SQL, they could lead to an index scan of the namespace's whole history.
+    # Position and id are compared in Python. With those conditions in SQL, the database might choose the feed's index
+    # instead of the gid's, and scan the namespace's whole history.
     all_changes = of_gids.only("pk", "position")
     skipped = [change for change in all_changes if change.position is None and change.pk < batch[0].pk]
     return sorted(skipped, key=attrgetter("pk"))

@@ -109,7 +109,10 @@ def reserve(
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:
-    """Creates the intent of an imported download, whose row is locked. It counts as submitted, and adds no usage."""
+    """Creates the intent of a row that was inserted directly into the database. The caller has locked the row.
+
+    The download counts as submitted, and adds no usage. `legacy` lets reports without an operation id apply to it.
+    """
     return _insert(
         tx,
         task,
@@ -162,7 +165,7 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     else:
         previous = json.loads(intent.tombstone)
         update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **previous)
-        if is_announced:
+        if is_announced:  # `intent` is the previous generation again, so subscribers are told its state as well.
             notifications.add(tx, [(intent, IntentState.DELETED)], is_release=True)
 
 

@@ -5,8 +5,8 @@ The *storage node* that fetches the files sends *reports* of its progress, and O
 to recognize duplicates. A *notification* tells subscribers that a download's status has changed.
 
 Retention deletes old receipts and delivered notifications. It keeps the records of usage and all intents, even those of
-deleted downloads. A report that is repeated after its receipt was deleted cannot undo a download's progress, because
-its revision is not newer.
+deleted downloads. Deleting a receipt is safe, because reports are also numbered: a repeat is not newer than the last
+report that was applied, so it is ignored.
 
 `tenants` limits a summary to some applications, and None means all.
 """
@@ -41,8 +41,8 @@ def register() -> None:
 def _delivered_notifications() -> retention.Kind:
     """Returns the retention rule for notifications.
 
-    An undelivered notification is kept, and so are the later ones of its operation. Otherwise it would be the last that
-    subscribers see, although its status is out of date.
+    An undelivered notification is kept, and so are the later ones of the same download. Suppose that DOWNLOADING is
+    undelivered and the later COMPLETE were deleted. A reader of the feed would take DOWNLOADING for the final status.
     """
     # This is true if the row and all earlier ones of its operation are delivered. COUNT skips NULL, and
     # `next_attempt_at` is NULL if there is nothing left to deliver.
@@ -52,7 +52,7 @@ def _delivered_notifications() -> retention.Kind:
         " AND earlier.notification_id <= orbit_notification.notification_id) = 0"
     )
     # A rule finds rows with one statement and deletes them with another. MySQL's DELETE cannot have a subquery on its
-    # own table. So the result finds rows by the full condition, and deletes them by a simpler one.
+    # own table. So the returned rule finds rows by the full condition, and deletes them by a simpler one.
     simple_rule = _old_notifications(where="next_attempt_at IS NULL")
     full_rule = _old_notifications(where=all_delivered)
     return replace(simple_rule, find=full_rule.find)

@@ -136,6 +136,8 @@ class OperationIntent(models.Model):
             models.UniqueConstraint(fields=["delete_operation_id"], name="intent_delete_operation_id_unique"),
             at_least("intent_gid_positive", "gid", limits.GID_MIN),
             is_member("intent_state_known", "state", IntentState.values),
+            # DELETING is DELETE_PENDING and DELETED. HAS_TASK is every state but DELETED. NOT_CERTAIN is RESERVED,
+            # SUBMITTING and UNKNOWN.
             exactly_when(
                 "intent_delete_operation_id_iff_deleting", "delete_operation_id", condition=_state_in(DELETING)
             ),

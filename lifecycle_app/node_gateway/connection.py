@@ -98,7 +98,7 @@ class NodeConnection:
         return self._session.protocol
 
     def deliver(self, commands: Sequence[Command]) -> None:
-        """Sends commands that were marked as sent on this very connection."""
+        """Sends commands. The caller has already recorded in the database that this connection sends them."""
         self.has_unsent_commands = True
         self._spawn_threadsafe(lambda: self._send_commands(commands))
 
@@ -161,7 +161,7 @@ class NodeConnection:
         match event:
             case Identity():
                 return await self._identify(event)
-            case StorageProtocol() if self.connected:
+            case StorageProtocol() if self.connected:  # the protocol version that the session has negotiated
                 return await self._negotiated(self.connected, event)
             case TaskReport() if self.connected:
                 await self._reported(self.connected, event)
@@ -249,7 +249,8 @@ class NodeConnection:
             self._inbox.get_nowait()  # unblocks `feed`, because the inbox is no longer read
         closed = self._close_event
         reason, detail = (None, "the storage node disconnected") if closed is None else (closed.reason, closed.detail)
-        # `close` requires a reason even if the node has left. Its event is discarded, so nobody sees PROTOCOL.
+        # The session's `close` requires a reason even if the node has simply left. PROTOCOL is only a placeholder:
+        # it goes into the returned event, which is discarded.
         self._session.close(reason or CloseReason.PROTOCOL, detail)
         await self._transport.close(reason, detail)
         telemetry.node_closed(self._name, self.peer, reason, detail)

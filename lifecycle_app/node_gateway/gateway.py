@@ -36,8 +36,8 @@ TOO_MANY = "too many connections"
 class NodeGateway:
     """The storage node connections of this process, with the thread that delivers their commands.
 
-    Call `open()` after the startup recovery, which resolves the downloads that crashed servers left open, has been
-    tried. `order` enforces that. `owner` is the identity of this process, and `load` says whether it is overloaded.
+    At startup, a server tries a *recovery*, which resolves the downloads that crashed servers left open. Call `open()`
+    only after that; `order` checks it. `owner` is the identity of this process, and `load` says if it is overloaded.
     """
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
@@ -92,7 +92,7 @@ class NodeGateway:
         """
         with self._lock:
             excess = len(self._open) - self.connections_max
-            if excess >= 0:
+            if excess >= 0:  # The limit is reached. Connections that are being closed still count.
                 anonymous = self._oldest_unauthenticated()
                 # A closed connection keeps its file descriptor briefly, and a flood must not use up the spare ones.
                 too_many_closing = excess >= limits.CLOSING_CONNECTIONS_MAX
@@ -183,8 +183,8 @@ class NodeGateway:
         self._delivery_needed.wait()
         checked_at = 0.0  # long ago, so that the first round checks
         while not self._stopping.is_set():
-            # DELIVER starts a round early. Each new connection sets it, and each round covers all connections. That is
-            # too costly under overload, so the thread then sleeps for the whole interval unless the gateway stops.
+            # Normally the event DELIVER ends the wait early. Each new connection sets it, and each round covers all
+            # connections, so many reconnects cause much work. Under overload, only a stop therefore ends the wait.
             wakeup = self._stopping if self._load.is_heavy else wakeups.DELIVER
             wakeup.wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()

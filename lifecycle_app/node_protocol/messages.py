@@ -32,7 +32,7 @@ RELIABLE_TASK_FEATURE = "reliable-task-v2"
 _INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})", re.ASCII)
 _DECIMAL_GID = re.compile(r"[1-9]\d{0,18}", re.ASCII)
 TOKEN_LENGTH_MAX = 512
-OPERATION_ID_LENGTH_MAX = 128  # an id that is not 32 hex digits matches no generation, but is not a protocol error
+OPERATION_ID_LENGTH_MAX = 128  # Orbit's ids have 32 digits. Another id matches nothing, but is no protocol error.
 FEATURES_MAX = 64
 
 
@@ -58,7 +58,11 @@ class ReportedTask:
 
 @dataclass(frozen=True)
 class TaskReport:
-    """A node's report on its downloads. That of a legacy node has no `report_id` or `revision`, and gets no ack."""
+    """A node's report on its downloads.
+
+    The acknowledgement names `report_id`. `revision` rises with each report, so that a late one can be recognized.
+    Both are None in a legacy node's report, which is not acknowledged.
+    """
 
     report_id: str | None
     revision: int | None

@@ -89,18 +89,18 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
     """
     in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
-    submitting = []
+    submitting_plans = []
     for plan_id, name, raw in active.values_list("plan_id", "plan__name", "definition"):
         definition = plans.read_stored(raw)  # None if it cannot be parsed
         if definition is not None and definition.task.queue_id == queue.queue_id:
-            submitting.append((plan_id, name))
-    if submitting:
-        plan_id, name = min(submitting)
-        shown = name if caller.may(Action.PLANS_READ) else plan_id
-        message = f"the plan {shown} submits to the queue; delete the plan or change its queue"
+            submitting_plans.append((plan_id, name))
+    if submitting_plans:
+        plan_id, name = min(submitting_plans)
+        label = name if caller.may(Action.PLANS_READ) else plan_id
+        message = f"the plan {label} submits to the queue; delete the plan or change its queue"
         yield FailedPrecondition.about("queue_id", "is used by a plan", message, plan_id=plan_id)
-    if len(submitting) > 1:  # There may be thousands, so they are only counted.
-        yield FailedPrecondition(f"other plans submit to the queue too ({len(submitting) - 1})")
+    if len(submitting_plans) > 1:  # There may be thousands, so they are only counted.
+        yield FailedPrecondition(f"other plans submit to the queue too ({len(submitting_plans) - 1})")
 
 
 def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:

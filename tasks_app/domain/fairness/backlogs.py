@@ -271,8 +271,12 @@ def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot
         # The tasks without a key join the round robin together with the first key.
         queue = queue._replace(has_fairness_keys=True, keyless_turn=key_choice.next_turn(queue.key_clock, weight=1))
 
-    spent = {key: gate.budget for key, gate in gates.items() if gate.budget is not None and changes.keys[key].starts}
-    statements = _row_statements(tx, inserts, updates, deletes) + key_tokens.store_statements(tx, queue_id, spent)
+    changed_budgets = {
+        key: gate.budget for key, gate in gates.items() if gate.budget is not None and changes.keys[key].starts
+    }
+    statements = _row_statements(tx, inserts, updates, deletes) + key_tokens.store_statements(
+        tx, queue_id, changed_budgets
+    )
     if queue != snapshot.queue:
         sql = "UPDATE orbit_queue SET has_fairness_keys = %s, key_clock = %s, keyless_turn = %s WHERE queue_id = %s"
         statements.append((sql, [*queue, queue_id]))

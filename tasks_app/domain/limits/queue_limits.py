@@ -49,14 +49,14 @@ def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
 
 def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
     """Returns the limits in the rows of either query, and sets the transaction's clock."""
-    found: dict[str, QueueLimits] = {}
+    queues: dict[str, QueueLimits] = {}
     for now_us, paused_ref, queue_id, application_id, weight, paused, has_keys, has_key_limits, *rest in rows:
         tx.set_now(now_us)
-        if queue_id not in found:
+        if queue_id not in queues:
             held_until, keys_held_until, *gates = rest
             is_queue_on_hold = (held_until or 0) > tx.now_us
             is_any_key_on_hold = (keys_held_until or 0) > tx.now_us
-            found[queue_id] = QueueLimits(
+            queues[queue_id] = QueueLimits(
                 queue_id,
                 application_id,
                 weight,
@@ -68,8 +68,8 @@ def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
                 held_until=held_until if is_queue_on_hold else None,
             )
         if paused_ref is not None:
-            found[queue_id].paused_handlers.add(paused_ref)
-    return found
+            queues[queue_id].paused_handlers.add(paused_ref)
+    return queues
 
 
 def _columns(tx: Tx) -> str:

@@ -207,10 +207,10 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
             (sql.format(after="queue_id = %s AND handler_ref > %s"), [*base, queue_id, handler_ref]),
             (sql.format(after="queue_id > %s"), [*base, queue_id]),
         )
-        found = same_queue or next_queue
-        if not found:
+        rows = same_queue or next_queue
+        if not rows:
             return
-        queue_id, handler_ref = found[0]
+        queue_id, handler_ref = rows[0]
         yield queue_id, handler_ref
 
 
@@ -267,11 +267,11 @@ def _hide_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
         f" WHERE resource_ref = %s AND state = %s AND lane = %s ORDER BY queue_id, handler_ref, {_ORDER}",
         [resource_ref, _READY, Lane.KEYED.value],
     )
-    seen: dict[Group, int] = defaultdict(int)
+    waiter_counts: dict[Group, int] = defaultdict(int)
     to_hide: list[str] = []
     for task_id, queue_id, handler_ref in rows:
-        seen[queue_id, handler_ref] += 1
-        if seen[queue_id, handler_ref] > free:
+        waiter_counts[queue_id, handler_ref] += 1
+        if waiter_counts[queue_id, handler_ref] > free:
             to_hide.append(task_id)
     # A locked task is skipped and stays KEYED. That is safe: a claim checks for a free permit when it locks the key.
     _move_unlocked(tx, to_hide, Lane.KEYED, Lane.HELD)

@@ -160,24 +160,26 @@ def confirm(
     reason = clean_reason(reason)
     options = {"priority": priority, "children": children, "decision": decision}
     # A repeated request must have the same values in these columns.
-    asked = {"verb": verb, "actor": operator.name, "reason": reason, **options}
-    ordered = list(seen)
+    request_columns = {"verb": verb, "actor": operator.name, "reason": reason, **options}
+    ordered_ids = list(seen)
     if verb is BulkVerb.REPLAY:
         with reading() as tx:
-            ordered = children_first(tx, ordered)  # The unselected descendants that this adds are dropped below.
-    items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered if task_id in namespaces]
+            ordered_ids = children_first(
+                tx, ordered_ids
+            )  # The unselected descendants that this adds are dropped below.
+    items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered_ids if task_id in namespaces]
 
     def run(tx: Tx) -> str:
-        found = BulkOperation.objects.filter(form_key__in=[key, key + FIRST_PART_SUFFIX]).first()
-        if found is not None:
-            if any(getattr(found, name) != value for name, value in asked.items()):
+        earlier = BulkOperation.objects.filter(form_key__in=[key, key + FIRST_PART_SUFFIX]).first()
+        if earlier is not None:
+            if any(getattr(earlier, name) != value for name, value in request_columns.items()):
                 raise IdempotencyConflict(
                     details=[{"field": "key", "reason": "was already used with different content"}]
                 )
-            return found.bulk_id
+            return earlier.bulk_id
         if not items:
             raise InvalidArgument.field("selection", "none of the tasks exists any more")
-        bulk_id = _create_parts(tx, key, items, left_out=left_out, **asked)
+        bulk_id = _create_parts(tx, key, items, left_out=left_out, **request_columns)
         BulkOperation.objects.filter(pk=bulk_id).update(**{verb.step_column: tx.now_us}, **_operator_columns(operator))
         data = {"selected": len(items), **options, "left_out": left_out}
         audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", bulk_id, reason=reason, data=data)
@@ -332,12 +334,12 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: Callable[[], boo
             continue
         position = part.first_pass  # how many of the part's tasks the first pass has handled
         for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
-            done = _cancel_batch(part, operator_of(namespace_id), items, actor, is_over, is_final=False)
+            cancellations = _cancel_batch(part, operator_of(namespace_id), items, actor, is_over, is_final=False)
             # `leading` returns the tasks up to the first one that this pass has yet to handle.
-            handled = len(done.leading([item.task_id for item in items]))
+            handled = len(cancellations.leading([item.task_id for item in items]))
             position += handled
-            if done.outcomes:
-                _store(part.bulk_id, _results_of_cancel(done), done.descendants, first_pass=position)
+            if cancellations.outcomes:
+                _store(part.bulk_id, _results_of_cancel(cancellations), cancellations.descendants, first_pass=position)
             if handled < len(items):
                 return False
     return True
@@ -374,8 +376,8 @@ def _apply_to_batch(
     Tasks that were not tried, because the time is up or the database is unavailable, have no result.
     """
     if part.verb == BulkVerb.CANCEL:
-        done = _cancel_batch(part, principal, items, actor, is_over, is_final=True)
-        return _results_of_cancel(done), done.descendants
+        cancellations = _cancel_batch(part, principal, items, actor, is_over, is_final=True)
+        return _results_of_cancel(cancellations), cancellations.descendants
     if part.verb == BulkVerb.RUN_NOW:
         return _run_now(part, principal, items, actor, is_over), 0
     return _apply_one_by_one(part, principal, items, actor, is_over), 0
@@ -439,14 +441,14 @@ def _cancel_batch(
         return Cancellations()
 
 
-def _results_of_cancel(done: Cancellations) -> dict[str, Result]:
+def _results_of_cancel(cancellations: Cancellations) -> dict[str, Result]:
     # Outcome.REFUSED cannot occur, because an operator's principal has no queue scope.
     results = {
         Outcome.CANCELED: Result(True, ""),
         Outcome.REQUESTED: Result(True, CANCEL_REQUESTED),
         Outcome.SKIPPED: Result(False, NOT_CANCELABLE),
     }
-    return {task_id: results[outcome] for task_id, outcome in done.outcomes.items() if outcome in results}
+    return {task_id: results[outcome] for task_id, outcome in cancellations.outcomes.items() if outcome in results}
 
 
 def _run_now(

@@ -111,8 +111,8 @@ def current_operator(name: str) -> Operator:
 
 def application_ids_of(user_id: int) -> frozenset[str] | None:
     """The applications that a user is restricted to; None: no restriction."""
-    found = frozenset(OperatorTenant.objects.filter(user_id=user_id).values_list("application_id", flat=True))
-    return found or None
+    application_ids = frozenset(OperatorTenant.objects.filter(user_id=user_id).values_list("application_id", flat=True))
+    return application_ids or None
 
 
 def restrict_to_applications(user_id: int, user_name: str, application_ids: frozenset[str], *, actor: Actor) -> None:
@@ -157,7 +157,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
     run_transaction(run)
 
 
-def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) -> IssuedCredential:
+def issue(operator: Operator, namespace: Namespace, *, key: str, **options: Any) -> IssuedCredential:
     """Issues a credential; `wanted` are arguments of `issue_credential`.
 
     `key` becomes the credential's id, so that a form sent twice issues one. The second time raises AlreadyExists.
@@ -165,9 +165,9 @@ def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) 
     allowed(operator, Right.MANAGE_CREDENTIALS, namespace)
     if not is_id(key):
         raise errors.InvalidArgument.field("key", "must be 32 lower-case hex digits")
-    wanted |= {"namespace_id": namespace.pk, "credential_id": key, "actor": operator.actor}
+    options |= {"namespace_id": namespace.pk, "credential_id": key, "actor": operator.actor}
     try:
-        return run_transaction(lambda tx: credentials.issue_credential(tx, **wanted))
+        return run_transaction(lambda tx: credentials.issue_credential(tx, **options))
     except IntegrityError as error:
         if not Credential.objects.filter(credential_id=key).exists():
             raise
@@ -176,7 +176,7 @@ def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) 
         ) from error
 
 
-def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedCredential:
+def rotate(operator: Operator, credential: Credential, **options: Any) -> IssuedCredential:
     """Rotates a credential once; `wanted` are arguments of `rotate_credential`."""
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
 
@@ -184,7 +184,7 @@ def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedC
         old = Credential.objects.select_for_update().filter(pk=credential.pk).first()
         if old is not None and old.rotated_to is not None:
             raise errors.FailedPrecondition(f"the credential was already replaced by credential {old.rotated_to}")
-        return credentials.rotate_credential(tx, credential.pk, actor=operator.actor, **wanted)
+        return credentials.rotate_credential(tx, credential.pk, actor=operator.actor, **options)
 
     return run_transaction(run)
 

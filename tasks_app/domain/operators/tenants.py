@@ -23,13 +23,13 @@ from tasks_app.models import Application, Namespace, Queue
 def add_application(operator: Operator, name: str, quotas: Mapping[str, Any]) -> str:
     """Returns the new application's id. Raises PermissionDenied, InvalidArgument, AlreadyExists."""
     _require_unrestricted(operator, Right.CREATE_TENANTS)
-    wanted = {quota: value for quota, value in quotas.items() if value is not None}
+    given_quotas = {quota: value for quota, value in quotas.items() if value is not None}
 
     def run(tx: Tx) -> str:
         application_id, is_new = applications.ensure_application(tx, name, actor=operator.actor)
         if not is_new:
             raise AlreadyExists.about("name", "is taken", "an application with this name already exists")
-        applications.set_application_quotas(tx, application_id, wanted, actor=operator.actor)
+        applications.set_application_quotas(tx, application_id, given_quotas, actor=operator.actor)
         return application_id
 
     return run_creating(run)

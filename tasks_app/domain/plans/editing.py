@@ -82,12 +82,12 @@ def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
     A plan that was set at run time is renamed along with its task. With `renamed`, this also finds it by a former name.
     """
     plan_id = id_of(principal, name)
-    found = [plan_id] if plan_id else []
+    plan_ids = [plan_id] if plan_id else []
     if renamed:
         own = Plan.objects.filter(namespace_id=principal.namespace_id, source=None)
         later_names = task_history.later_names(principal.namespace_id, name)
-        found += own.filter(name__in=later_names).values_list("pk", flat=True)
-    return found
+        plan_ids += own.filter(name__in=later_names).values_list("pk", flat=True)
+    return plan_ids
 
 
 def _fire_due(principal: Principal, plan_id: str) -> None:

@@ -90,23 +90,23 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     A failing plan does not block the others: it is logged, not counted, and retried, with a delay after repeated
     failures.
     """
-    fired = 0
+    fired_count = 0
     end = time.monotonic() + TURN_SECONDS
     flooding = load.flooding  # the IDs of the applications that flood this server
-    excluded = _failing.skipped()  # the plans to leave out: those that keep failing, and those tried in this call
-    stuck: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
-    while fired < limit:
-        now, rows = _next_due(excluded, limit - fired, load)
+    excluded_plans = _failing.skipped()  # the plans to leave out: those that keep failing, and those tried in this call
+    stuck_namespaces: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
+    while fired_count < limit:
+        now, rows = _next_due(excluded_plans, limit - fired_count, load)
         if not rows:
             break
         for rank, application_id, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
             # Rank 1 is an application's most overdue plan. Every application gets that one, even if the time is up.
-            if rank > 1 and fired and time.monotonic() > end:
-                return fired
-            excluded.add(plan_id)
+            if rank > 1 and fired_count and time.monotonic() > end:
+                return fired_count
+            excluded_plans.add(plan_id)
             try:
                 is_throttled = application_id in flooding and _is_frequent(raw)
-                if namespace_id in stuck or (is_throttled and rank > 1):
+                if namespace_id in stuck_namespaces or (is_throttled and rank > 1):
                     continue
                 plan = _DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, stored_definition(raw), now)
                 with short_lock_timeout():
@@ -114,14 +114,14 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
             except Exception as error:
                 _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
                 if is_lock_error(error):
-                    stuck.add(namespace_id)
+                    stuck_namespaces.add(namespace_id)
             else:
                 _failing.succeeded(plan_id)
                 if not is_throttled:
-                    fired += 1
+                    fired_count += 1
         if flooding:
             break  # Another query would only read more of the throttled plans.
-    return fired
+    return fired_count
 
 
 def fire_plan(plan_id: str) -> None:
@@ -214,21 +214,21 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
         if tx.row("SELECT next_fire_at FROM orbit_plan WHERE plan_id = %s", [plan.plan_id]) != (plan.next_fire_at,):
             return  # another node has fired it; detecting that under the lock would cost two transactions
     timing = plan.definition.timing()
-    found = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
+    due_times = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
     # A time that is left for later becomes late, and most misfire rules would then drop it. Only CATCH_UP still fires
     # the newest `catch_up_limit` times, so that many times at the end of `found.fire` can wait.
     deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
-    is_only_one = len(found.fire) == 1 and not found.missed
+    is_only_one = len(due_times.fire) == 1 and not due_times.missed
     not_fired: list[_NotFired] = []
     try:
-        for number, at in enumerate(found.fire):
-            can_wait = number > 0 and number >= len(found.fire) - deferrable
+        for number, at in enumerate(due_times.fire):
+            can_wait = number > 0 and number >= len(due_times.fire) - deferrable
             if can_wait and time.monotonic() > end:
-                found = replace(found, next_fire_at=at)  # the rest waits until other plans have had their turn
+                due_times = replace(due_times, next_fire_at=at)  # the rest waits until other plans have had their turn
                 break
-            result = _fire_one(principal, plan, at, then=found if is_only_one else None)
+            result = _fire_one(principal, plan, at, then=due_times if is_only_one else None)
             if isinstance(result, _NotFired):
                 not_fired.append(result)
             elif result is not None and is_only_one:  # The task's transaction has set the next fire time.
@@ -236,7 +236,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     except _Superseded:
         return
     crash_points.point("plan.fired")
-    run_transaction(lambda tx: _advance(tx, plan, found, not_fired))
+    run_transaction(lambda tx: _advance(tx, plan, due_times, not_fired))
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
@@ -301,23 +301,23 @@ def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: TaskView) -
     tx.after_commit(lambda: telemetry.plan_fired({FiringStatus.ACCEPTED.value: 1}))
 
 
-def _advance(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired]) -> None:
+def _advance(tx: Tx, plan: _DuePlan, due_times: Due, not_fired: Sequence[_NotFired]) -> None:
     """Records the firings that created no task and sets the next fire time, unless another node already has."""
     if _lock(tx, plan.plan_id) != (plan.version, plan.next_fire_at):
         return
-    recorded = [_NotFired(at, FiringStatus.MISSED) for at in found.missed[-MISSED_ROWS_MAX:]] + list(not_fired)
+    to_record = [_NotFired(at, FiringStatus.MISSED) for at in due_times.missed[-MISSED_ROWS_MAX:]] + list(not_fired)
     # The count begins with the missed firings that get no row.
-    counts = Counter({FiringStatus.MISSED: max(0, len(found.missed) - MISSED_ROWS_MAX)})
-    for status in {firing.status for firing in recorded}:
-        counts[status] += _record_not_fired(tx, plan, [firing for firing in recorded if firing.status is status])
-    _set_next(tx, plan, found, missed=counts[FiringStatus.MISSED])
+    counts = Counter({FiringStatus.MISSED: max(0, len(due_times.missed) - MISSED_ROWS_MAX)})
+    for status in {firing.status for firing in to_record}:
+        counts[status] += _record_not_fired(tx, plan, [firing for firing in to_record if firing.status is status])
+    _set_next(tx, plan, due_times, missed=counts[FiringStatus.MISSED])
     tx.after_commit(lambda: telemetry.plan_fired({status.value: count for status, count in counts.items()}))
 
 
-def _set_next(tx: Tx, plan: _DuePlan, found: Due, *, missed: int) -> None:
+def _set_next(tx: Tx, plan: _DuePlan, due_times: Due, *, missed: int) -> None:
     tx.execute(
         "UPDATE orbit_plan SET next_fire_at = %s, missed = missed + %s, updated_at = %s WHERE plan_id = %s",
-        [found.next_fire_at, missed, tx.now_us, plan.plan_id],
+        [due_times.next_fire_at, missed, tx.now_us, plan.plan_id],
     )
 
 

@@ -61,22 +61,24 @@ def _outdated(
     `queue_of` has each task's declared queue, by the task's current name. `changed` has the task names to check.
     """
     queue_ids = _usable_queue_ids(caller)
-    own = Plan.objects.filter(namespace_id=caller.namespace_id, source=None, deleted_at=None)
-    active = own.filter(version_set__version=F("active_version")).annotate(text=F("version_set__definition"))
+    run_time_plans = Plan.objects.filter(namespace_id=caller.namespace_id, source=None, deleted_at=None)
+    active = run_time_plans.filter(version_set__version=F("active_version")).annotate(text=F("version_set__definition"))
     # Most tasks have no plan. The first segments of the plans' names show that without a query for each task.
-    prefixes = {name.partition(":")[0] for name in own.values_list("name", flat=True)}
+    prefixes = {name.partition(":")[0] for name in run_time_plans.values_list("name", flat=True)}
     for name, past in changed.items():
         if name.partition(":")[0] not in prefixes:
             continue
         # The task's current queue, or None if it declares none that the caller may use. Only a plan in one of the
         # task's own former queues moves there. A plan that was given another queue stays in it.
-        target = queue_ids.get(queue_of[past.handler] or "")
-        new_queues = {queue_ids[queue]: target for queue in past.queues if queue in queue_ids and target}
+        current_queue_id = queue_ids.get(queue_of[past.handler] or "")
+        new_queues = {
+            queue_ids[queue]: current_queue_id for queue in past.queues if queue in queue_ids and current_queue_id
+        }
         candidates = active.filter(name__startswith=f"{name}:")
         # If the task has kept its name, the plans in its current queue need no move. Excluding them in the query
         # spares every later sync from parsing them.
         if past.handler == name:
-            candidates = candidates.exclude(text__contains=f'"queue_id":"{target}"')
+            candidates = candidates.exclude(text__contains=f'"queue_id":"{current_queue_id}"')
         for plan_id, plan_name, text in candidates.order_by("name").values_list("plan_id", "name", "text"):
             before = plans.read_stored(text)
             if before is None or before.task.handler != name or not caller.in_scope(before.task.queue_id):

@@ -80,10 +80,10 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         check_definition(definition, caller.policy)
         max_plans = lock_max_plans(caller.namespace_id)
         require_queue(caller, definition)
-        if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
+        if namesake := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
             message = "a plan with this name already exists"
-            is_visible = _in_scope(caller, _definition(taken.plan_id, taken.active_version))
-            existing = {"plan_id": taken.plan_id} if is_visible else {}
+            is_visible = _in_scope(caller, _definition(namesake.plan_id, namesake.active_version))
+            existing = {"plan_id": namesake.plan_id} if is_visible else {}
             raise errors.AlreadyExists.about("name", "is taken", message, **existing)
         plan = insert(tx, caller, actor, name, definition, max_plans=max_plans)
         return _view(plan, definition)
@@ -438,22 +438,26 @@ def _page(
     that is left out costs as much to read. A page therefore ends once it has read `PLAN_PAGE_BYTES_MAX` bytes or
     `PLAN_PAGE_ROWS_MAX` rows, even if it is still empty.
     """
-    found: list[_View] = []
-    size = scanned = 0
+    items: list[_View] = []
+    bytes_read = rows_read = 0
     last = after
     while True:
         rows = queryset.filter(**{f"{column}__gt": last}).order_by(column)[:_ROWS_PER_QUERY]
         for row in rows:
-            if len(found) == limit or size >= limits.PLAN_PAGE_BYTES_MAX or scanned == limits.PLAN_PAGE_ROWS_MAX:
-                return found, last
+            if (
+                len(items) == limit
+                or bytes_read >= limits.PLAN_PAGE_BYTES_MAX
+                or rows_read == limits.PLAN_PAGE_ROWS_MAX
+            ):
+                return items, last
             last = getattr(row, column)
-            scanned += 1
-            size += len(row.definition)
+            rows_read += 1
+            bytes_read += len(row.definition)
             view = read(row)
             if view is not None:
-                found.append(view)
+                items.append(view)
         if len(rows) < _ROWS_PER_QUERY:
-            return found, None
+            return items, None
 
 
 def versions(
@@ -483,8 +487,8 @@ def firings(
     rows = PlanFiring.objects.filter(plan_id=plan_id).order_by("-fire_time")
     if before is not None:
         rows = rows.filter(fire_time__lt=before)
-    found = list(rows[: limit + 1])  # The extra row shows whether there is another page.
-    return found[:limit], from_datetime(found[limit - 1].fire_time) if len(found) > limit else None
+    newest = list(rows[: limit + 1])  # The extra row shows whether there is another page.
+    return newest[:limit], from_datetime(newest[limit - 1].fire_time) if len(newest) > limit else None
 
 
 def find_active(principal: Principal, plan_id: str) -> tuple[Plan, PlanDefinition]:

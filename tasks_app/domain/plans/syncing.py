@@ -82,18 +82,18 @@ def sync(
     def run(tx: Tx, *, fire_first: bool) -> Synced:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         require_name("source", source)
-        wanted = _checked(caller, declared)
-        _check_aliases(wanted, aliases)
+        definitions = _checked(caller, declared)
+        _check_aliases(definitions, aliases)
         _check_tasks(tasks)
-        digest = _digest(wanted, tasks)
+        digest = _digest(definitions, tasks)
         max_plans = plans.lock_max_plans(caller.namespace_id)
-        one_per_queue = {definition.task.queue_id: definition for definition in wanted.values()}
+        one_per_queue = {definition.task.queue_id: definition for definition in definitions.values()}
         for definition in one_per_queue.values():
             plans.require_queue(caller, definition)
         # This records the worker's set, and returns False if a running worker declares a newer one.
         if not sources.declare(tx, caller.namespace_id, source, worker_id, digest):
             return Synced(in_effect=False)
-        synced = _apply(tx, caller, actor, source, wanted, aliases, max_plans=max_plans, fire_first=fire_first)
+        synced = _apply(tx, caller, actor, source, definitions, aliases, max_plans=max_plans, fire_first=fire_first)
         # Copy each plan's pause to its former names, so that a rollback to the old code keeps the pause.
         renames.prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
         if tasks:
@@ -124,24 +124,24 @@ def withdraw(principal: Principal, worker_id: str) -> Synced:
 
 def _checked(caller: Principal, declared: Sequence[tuple[str, PlanDefinition]]) -> dict[str, PlanDefinition]:
     """Validates the declared plans, and returns their definitions by name."""
-    wanted: dict[str, PlanDefinition] = {}
+    definitions: dict[str, PlanDefinition] = {}
     for index, (name, definition) in enumerate(declared):
         require_name(f"plans[{index}].name", name)
-        if name in wanted:
+        if name in definitions:
             raise InvalidArgument.field(f"plans[{index}].name", "is listed twice")
         check_definition(definition, caller.policy)
-        wanted[name] = definition
-    return wanted
+        definitions[name] = definition
+    return definitions
 
 
-def _check_aliases(wanted: Mapping[str, PlanDefinition], aliases: renames.Aliases) -> None:
+def _check_aliases(definitions: Mapping[str, PlanDefinition], aliases: renames.Aliases) -> None:
     if sum(map(len, aliases.values())) > ALIASES_MAX:
         raise InvalidArgument.field("plans", f"must have at most {ALIASES_MAX} aliases in total", maximum=ALIASES_MAX)
-    for index, name in enumerate(wanted):
+    for index, name in enumerate(definitions):
         for position, alias in enumerate(aliases.get(name, ())):
             path = f"plans[{index}].aliases[{position}]"
             require_name(path, alias)
-            if alias in wanted:
+            if alias in definitions:
                 raise InvalidArgument.field(path, "is the name of a plan in the list")
 
 
@@ -158,9 +158,9 @@ def _check_tasks(tasks: Sequence[DeclaredTask]) -> None:
             require_name(f"tasks[{index}].aliases[{position}]", alias)
 
 
-def _digest(wanted: Mapping[str, PlanDefinition], tasks: Sequence[DeclaredTask]) -> str:
+def _digest(definitions: Mapping[str, PlanDefinition], tasks: Sequence[DeclaredTask]) -> str:
     """Returns the hash that identifies a set, so that workers with the same code are recognized."""
-    texts = sorted((name, definition.raw) for name, definition in wanted.items())
+    texts = sorted((name, definition.raw) for name, definition in definitions.items())
     return hashlib.sha256(json.dumps([*texts, *sorted(tasks)]).encode()).hexdigest()
 
 
@@ -169,7 +169,7 @@ def _apply(
     caller: Principal,
     actor: Actor,
     source: str,
-    wanted: Mapping[str, PlanDefinition],
+    definitions: Mapping[str, PlanDefinition],
     aliases: renames.Aliases,
     *,
     max_plans: int | None,
@@ -180,7 +180,7 @@ def _apply(
     A plan that was renamed takes over the pause and fire times of its former name. With `fire_first`, this raises
     _MustFireFirst instead if a plan that would change is due.
     """
-    difference = _compare(caller.namespace_id, source, wanted)
+    difference = _compare(caller.namespace_id, source, definitions)
     # Each value is the plan with its active definition.
     locked = {name: plans.find(caller, plan_id, lock=True) for name, plan_id in sorted(difference.plan_ids.items())}
     if fire_first:
@@ -207,26 +207,26 @@ def _apply(
                 renames.copy_pause(tx, actor, former, plan)
             if plan.removed and not plan.paused:  # The plan will run again, so it counts against the limit.
                 plans.require_below_plan_limit(caller.namespace_id, max_plans)
-            _update(tx, actor, source, plan, before, wanted[name])
+            _update(tx, actor, source, plan, before, definitions[name])
             result.updated.append(name)
         else:
             paused, note = (False, None) if former is None else (former.paused, former.note)
             plan = plans.insert(
-                tx, caller, actor, name, wanted[name], max_plans=max_plans, source=source, paused=paused, note=note
+                tx, caller, actor, name, definitions[name], max_plans=max_plans, source=source, paused=paused, note=note
             )
             result.created.append(name)
         if former is not None:
-            renames.inherit_fire_times(plan, wanted[name], former)
+            renames.inherit_fire_times(plan, definitions[name], former)
     return result
 
 
-def _compare(namespace_id: str, source: str, wanted: Mapping[str, PlanDefinition]) -> _Difference:
+def _compare(namespace_id: str, source: str, definitions: Mapping[str, PlanDefinition]) -> _Difference:
     """Compares the `wanted` plans with the stored ones. It takes no locks."""
     of_namespace = Plan.objects.filter(namespace_id=namespace_id)
     active = of_namespace.filter(source=source, removed=False, version_set__version=F("active_version"))
     stored = dict(active.values_list("name", "version_set__definition"))
-    dropped = sorted(stored.keys() - wanted.keys())
-    differing = sorted(name for name, definition in wanted.items() if stored.get(name) != definition.raw)
+    dropped = sorted(stored.keys() - definitions.keys())
+    differing = sorted(name for name, definition in definitions.items() if stored.get(name) != definition.raw)
     existing = dict(of_namespace.filter(name__in=dropped + differing).values_list("name", "plan_id"))
     # A plan that its source has removed is free for another, so that a task can move between programs.
     free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
@@ -234,7 +234,7 @@ def _compare(namespace_id: str, source: str, wanted: Mapping[str, PlanDefinition
     return _Difference(
         dropped=dropped,
         to_write=[name for name in differing if name not in conflicts],
-        added=wanted.keys() - stored.keys() - conflicts,
+        added=definitions.keys() - stored.keys() - conflicts,
         conflicts=sorted(conflicts),
         plan_ids={name: plan_id for name, plan_id in existing.items() if name not in conflicts},
     )

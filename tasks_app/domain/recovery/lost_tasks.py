@@ -177,10 +177,10 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
             with_task_ids.append(entry)
         else:
             with_task_ids.append(_with_id_of_created_task(entry, by_mark[mark_of(entry.key)]))
-    created = {entry.task_id for entry in with_task_ids if entry.created_unique_task}
+    ids_with_creator = {entry.task_id for entry in with_task_ids if entry.created_unique_task}
 
     def has_joined(entry: Entry) -> bool:
-        return entry.task_id in created and not entry.created_unique_task
+        return entry.task_id in ids_with_creator and not entry.created_unique_task
 
     return sorted(with_task_ids, key=has_joined)
 

@@ -103,7 +103,7 @@ def apply(tx: Tx, changes: KeyChanges) -> None:
 
 
 def is_out_of_date(tx: Tx, changes: KeyChanges) -> bool:
-    """Whether `apply` would write anything. Takes no locks, so a concurrent change can make it true."""
+    """Whether `apply` would write anything. It takes no locks, so a concurrent change can cause a false alarm."""
     results = tx.queries(*_queries(tx, changes, changes.queues.keys(), lock=False))
     return bool(_statements_from(tx, changes, results))
 
@@ -189,7 +189,9 @@ def _always_counted(changes: QueueChanges) -> list[str]:
 def gates_with_slots(
     tx: Tx, queue_id: str, idle: Mapping[str, KeyGate], shares: Mapping[str, int], changes: Mapping[str, KeyChange]
 ) -> dict[str, KeyGate]:
-    """Returns the `idle` gates with the slots that their keys occupy after this transaction's claims and finishes.
+    """Returns the gates with the slots that their keys occupy after this transaction's claims and finishes.
+
+    `idle` has each key's gate with its limits, but with no slots counted.
 
     Counting is slow on a busy queue, because the index still has the entries of tasks that have just ended. So only
     keys with limits are counted, in another round trip. For any other key, the slots are worked out from its stored

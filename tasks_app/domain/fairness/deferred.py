@@ -32,7 +32,7 @@ class Batch(NamedTuple):
     """The committed changes to one queue's keys that its rows do not show yet."""
 
     keys: tuple[str, ...] = ()  # once for each transaction that has changed the key
-    turns: tuple[ServedKey, ...] = ()
+    turns: tuple[ServedKey, ...] = ()  # the key of each claimed task, in order
 
 
 class Unwritten:
@@ -109,9 +109,10 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
 
 
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Runs the statements `after`, and keeps the changes in memory once they commit. Returns the row counts.
+    """Defers the changes: checks that the keys have no limits, and adds the changes to `unwritten` on commit.
 
-    The statements must lock the parts. Raises Restart if a changed key turns out to have a limit or a pause.
+    The check comes after the statements in `after`, which must lock this server's count parts. Returns their row
+    counts. Raises Restart if a changed key turns out to have a limit or a pause.
     """
     row_counts, (rows,) = tx.script_then_queries(after, [_limits_query(tx, changes)])
     limited = [queue_id for queue_id, _, is_affected in rows if is_affected]

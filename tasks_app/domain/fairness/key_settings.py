@@ -43,7 +43,8 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
     full_at = now_us if budget is None else key_tokens.full_at(budget, now_us)
     is_partly_spent = full_at > now_us
     is_default = settings == KeySettings()
-    # A key with default settings needs its row only until its start budget is full and its hold is over.
+    # The key's row in `orbit_fairness_key` also stores its token bucket and its hold. With default settings, the row
+    # is needed only until the bucket is full and the hold is over. It gets that time as its `expires_at`.
     needed_until = max(full_at, gate.held_until)
     if is_default and needed_until <= now_us:
         FairnessKey.objects.filter(queue_id=queue_id, fairness_key=key).delete()

@@ -255,8 +255,9 @@ def close_application(tx: Tx, application_id: str) -> None:
     """Closes the parts of all queues of an application, and locks it so that no part can be opened."""
     queues = Queue.objects.filter(application_id=application_id).values_list("pk", flat=True)
     close(tx, list(queues))
+    # `list` runs the query, which takes the lock.
     list(Application.objects.select_for_update().filter(pk=application_id).values_list("pk"))
-    # Any queue that still has parts was created before the application was locked.
+    # A new queue may have been created, and have got parts, between the first `close` and the lock.
     close(tx, list(queues.exclude(parts_folded_at=None)))
 
 

@@ -1,4 +1,8 @@
-"""Locks and writes the rows in which tasks are counted, for `count_parts.py`: queues, parts and applications."""
+"""Locks and writes the rows in which tasks are counted: those of queues, count parts and applications.
+
+A queue's true counts are those in its own row plus those in its parts. `count_parts.py` uses these functions to *fold*
+the parts: it locks the rows, adds them up with `totals_by_queue`, and writes the totals with `store_statements`.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
@@ -86,7 +90,10 @@ def totals_by_queue(queues: LockedQueues, parts: Sequence[LockedPart]) -> dict[s
 def store_statements(
     tx: Tx, queues: LockedQueues, totals: Mapping[str, Counts], *, folded_at: int | None
 ) -> list[Query]:
-    """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much."""
+    """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much.
+
+    `folded_at` becomes each queue's `parts_folded_at`. None marks the queues as having no parts any more.
+    """
     application_changes: dict[str, Counts] = {}
     for queue_id, total in totals.items():
         application_id, _, stored = queues[queue_id]

@@ -81,6 +81,7 @@ def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
     opened: list[Opened] = []
     for resource_ref, change in sorted(changes.held.items()):
         held, limit = _lock_key(tx, resource_ref)
+        # Forced permits may exceed the limit, so only the others are checked.
         requested = change - changes.forced[resource_ref]
         if requested > 0 and held + requested > limit:
             raise NoPermit(resource_ref)
@@ -102,6 +103,8 @@ def _update_lanes(tx: Tx, resource_ref: int, groups: set[Group], *, held_change:
         groups = {*_waiting_groups(tx, resource_ref), *groups}  # A released permit affects all waiters.
     elif held_change > 0:
         _hide_excess_waiters(tx, resource_ref, free)
+    # Without a free permit, no waiter can be opened. After a release, the groups are still checked, which hides any
+    # KEYED waiters.
     if not free and not has_released:
         return []
     moved = _open_first_waiters(tx, resource_ref, groups, free)

@@ -61,7 +61,7 @@ SELECTED_MAX: Final = 100_000
 PART_MAX: Final = 5000  # tasks in one part
 BATCH_MAX: Final = 50  # results are stored after at most this many tasks
 PART_SEPARATOR: Final = ":"
-FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"  # only for RUN_NOW; see `_create_parts`
+FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"  # Only RUN_NOW numbers its first part (`_create_parts`).
 RIGHTS: Final = {
     BulkVerb.REPLAY: Right.REPLAY_MANY,
     BulkVerb.DISMISS: Right.DISMISS_MANY,
@@ -144,7 +144,9 @@ def confirm(
     decision: str | None = None,
     left_out: int = 0,
 ) -> str:
-    """Stores a selection (task ID -> revision seen) for the nodes to run. The same key returns the same operation.
+    """Stores a selection for the servers to run, and returns the operation's ID. The same key returns the same ID.
+
+    `seen` maps each selected task's ID to the revision that the operator saw.
 
     `priority` is for REPLAY, `decision` for RESOLVE, and `children` makes CANCEL include descendants. `left_out` is the
     number of further tasks that matched. Raises InvalidArgument if the selection is empty or too large, and
@@ -163,6 +165,7 @@ def confirm(
     request_columns = {"verb": verb, "actor": operator.name, "reason": reason, **options}
     ordered_ids = list(seen)
     if verb is BulkVerb.REPLAY:
+        # A workflow's selected children are replayed before the workflow itself.
         with reading() as tx:
             ordered_ids = children_first(
                 tx, ordered_ids
@@ -335,7 +338,7 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: Callable[[], boo
         position = part.first_pass  # how many of the part's tasks the first pass has handled
         for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
             cancellations = _cancel_batch(part, operator_of(namespace_id), items, actor, is_over, is_final=False)
-            # `leading` returns the tasks up to the first one that this pass has yet to handle.
+            # The batch can stop early. `leading` returns the tasks before the first one that it has not handled.
             handled = len(cancellations.leading([item.task_id for item in items]))
             position += handled
             if cancellations.outcomes:
@@ -488,4 +491,5 @@ def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pa
             updated_at=tx.now_us,
         )
 
+    # Storing a batch twice is harmless, so the transaction is repeated if the outcome of its commit is unknown.
     run_transaction(run, on_unknown=lambda: run_transaction(run))

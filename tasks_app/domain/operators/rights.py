@@ -158,7 +158,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
 
 
 def issue(operator: Operator, namespace: Namespace, *, key: str, **options: Any) -> IssuedCredential:
-    """Issues a credential; `wanted` are arguments of `issue_credential`.
+    """Issues a credential; `options` are arguments of `issue_credential`.
 
     `key` becomes the credential's id, so that a form sent twice issues one. The second time raises AlreadyExists.
     """
@@ -177,7 +177,7 @@ def issue(operator: Operator, namespace: Namespace, *, key: str, **options: Any)
 
 
 def rotate(operator: Operator, credential: Credential, **options: Any) -> IssuedCredential:
-    """Rotates a credential once; `wanted` are arguments of `rotate_credential`."""
+    """Rotates a credential, unless it has been rotated already. `options` are arguments of `rotate_credential`."""
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
 
     def run(tx: Tx) -> IssuedCredential:

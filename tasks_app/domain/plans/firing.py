@@ -72,8 +72,8 @@ class _DuePlan:
     next_fire_at: int
     definition: PlanDefinition
     now_us: int
-    # The initial token of the plan's tasks. A recovery from a backup sets a high one, which marks them as tasks that
-    # may have run before.
+    # The initial fencing token of the plan's tasks. A recovery from a backup sets a high one, which marks them as
+    # tasks that may have run before.
     fencing_token: int = 0
 
 
@@ -100,7 +100,8 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
         if not rows:
             break
         for rank, application_id, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
-            # Rank 1 is an application's most overdue plan. Every application gets that one, even if the time is up.
+            # When the time is up, return, so that the next call sees the plans that have become due meanwhile. But
+            # first fire at least one plan, and every application's most overdue plan, which has rank 1.
             if rank > 1 and fired_count and time.monotonic() > end:
                 return fired_count
             excluded_plans.add(plan_id)
@@ -240,7 +241,10 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
-    """Submits the task for the fire time `at`. If `then` is given, the same transaction stores `then.next_fire_at`.
+    """Submits the task for the fire time `at`.
+
+    `then` is given if this is the plan's only due time. The task's transaction then also advances the plan to
+    `then.next_fire_at`.
 
     Returns the new task, `_NotFired` if the firing was skipped or refused, or None if the task already existed. Raises
     _Superseded, or Unavailable if the outcome is unknown.
@@ -264,7 +268,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
     except Unavailable:
         raise  # nothing is recorded: the next pass retries with the same identity
     except IdempotencyConflict:
-        return None  # It was fired with other content, just before its version was replaced.
+        return None  # This time already has a task, from the version that was active until a moment ago.
     except IntegrityError as error:
         # Another node fired this instant while we waited for the plan.
         if not violated(error, "plan_firing_unique"):

@@ -251,7 +251,7 @@ def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> Non
         "paused": True,
         "note": None,
         "next_fire_at": None,
-        "removed": plan.source is not None,  # A sync then ignores it.
+        "removed": plan.source is not None,  # A sync reads only those of its source's plans that are not removed.
     }
     write(tx, actor, "plan.delete", plan, changes, reason=reason, data={"name": plan.name})
 
@@ -320,7 +320,7 @@ def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> dateti
 
 
 def write(tx: Tx, actor: Actor, action: str, plan: Plan, changes: dict[str, Any], **entry: Any) -> None:
-    """Changes a locked plan, in the database and in the object. `entry` goes into the audit entry."""
+    """Changes a locked plan, in the database and in the object. `entry` has further arguments of `audit.write`."""
     changes |= {"revision": plan.revision + 1, "updated_at": to_datetime(tx.now_us)}
     for name, value in changes.items():
         setattr(plan, name, value)

@@ -37,7 +37,11 @@ ALIASES_MAX: Final = 10_000  # in one set
 
 @dataclass(slots=True)
 class Synced:
-    """What a sync did. The lists hold plan names; `conflicts` are names that belong to plans of another origin."""
+    """What a sync did. The lists hold plan names.
+
+    `in_effect` says whether the worker's set was applied. `conflicts` are the declared plans that were left out,
+    because another source or a plan that was set at run time has the name.
+    """
 
     in_effect: bool
     created: list[str] = field(default_factory=list)
@@ -87,6 +91,7 @@ def sync(
         _check_tasks(tasks)
         digest = _digest(definitions, tasks)
         max_plans = plans.lock_max_plans(caller.namespace_id)
+        # Many plans can share a queue, and the access to each queue needs only one check.
         one_per_queue = {definition.task.queue_id: definition for definition in definitions.values()}
         for definition in one_per_queue.values():
             plans.require_queue(caller, definition)
@@ -175,7 +180,7 @@ def _apply(
     max_plans: int | None,
     fire_first: bool,
 ) -> Synced:
-    """Removes, updates and creates plans so that the source has exactly the `wanted` ones.
+    """Removes, updates and creates plans so that the source has exactly those in `definitions`.
 
     A plan that was renamed takes over the pause and fire times of its former name. With `fire_first`, this raises
     _MustFireFirst instead if a plan that would change is due.
@@ -221,7 +226,7 @@ def _apply(
 
 
 def _compare(namespace_id: str, source: str, definitions: Mapping[str, PlanDefinition]) -> _Difference:
-    """Compares the `wanted` plans with the stored ones. It takes no locks."""
+    """Compares the declared `definitions` with the stored plans. It takes no locks."""
     of_namespace = Plan.objects.filter(namespace_id=namespace_id)
     active = of_namespace.filter(source=source, removed=False, version_set__version=F("active_version"))
     stored = dict(active.values_list("name", "version_set__definition"))

@@ -46,6 +46,7 @@ def record(namespace_id: str, source: str, digest: str, tasks: Sequence[Declared
     with_history = sets.exclude(tasks=None)
     stored_digest, stored_text = with_history.values_list("digest", "tasks").first() or (None, None)
     history = _with_tasks(_read(stored_text), tasks)
+    # If the same set is still in effect, its tasks are in the stored history already, and nothing is written.
     if stored_digest != digest:
         with_history.update(tasks=None)
         sets.filter(digest=digest).update(tasks=json.dumps(history))

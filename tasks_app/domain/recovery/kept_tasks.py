@@ -34,7 +34,7 @@ from tasks_app.rules.restores import RESTORED
 from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepState, TaskState
 
 BATCH_TASKS: Final = 100
-# Selects the tasks in a range of IDs that do not have the token yet, and have neither succeeded nor been replayed. A
+# Selects the tasks in a range of IDs that lack the recovery's token, and have neither succeeded nor been replayed. A
 # SCHEDULED task is selected only if it is no placeholder, and may have started for one of these reasons:
 # - It became due in the lost period.
 # - It was waiting for a signal or for a child, which may have woken it.
@@ -88,7 +88,7 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):
-            continue  # It waits in a sequence. A sweep sees its raised token once it is the head.
+            continue  # It waits in a sequence. Once it is the head, a sweep sees its token and decides its fate.
         if fates[row.task_id] is Fate.UNKNOWN:
             details = open_step_as_details(row.task_id) if row.steps == Steps.OPEN else None
             make_unknown(ledger, row, step_details=details)

@@ -90,7 +90,7 @@ def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entr
     only the record is lost.
     """
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
-    # This has an item for each task that still exists.
+    # For each task that still exists: whether it is a unique task of this namespace, which other calls can join.
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
     deleted_until = short_history.deleted_until()  # the task ID up to which tasks may have been deleted early
     for entry in unrecorded:
@@ -182,7 +182,7 @@ def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
     def has_joined(entry: Entry) -> bool:
         return entry.task_id in ids_with_creator and not entry.created_unique_task
 
-    return sorted(with_task_ids, key=has_joined)
+    return sorted(with_task_ids, key=has_joined)  # False sorts first, and the order is otherwise kept.
 
 
 def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:

@@ -128,10 +128,10 @@ class Endpoint(APIView):
         self, data: Mapping[str, Any], *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
         """Responds with `data` in the API's envelope."""
-        sent = {"Cache-Control": "no-store", **(headers or {})}
-        if "Location" in sent:
-            sent["Location"] = get_script_prefix().rstrip("/") + sent["Location"]
-        return self._build_response(self._dump(data), status, sent)
+        all_headers = {"Cache-Control": "no-store", **(headers or {})}
+        if "Location" in all_headers:
+            all_headers["Location"] = get_script_prefix().rstrip("/") + all_headers["Location"]
+        return self._build_response(self._dump(data), status, all_headers)
 
     def respond_with_page(
         self,
@@ -147,9 +147,9 @@ class Endpoint(APIView):
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")
         position = None if cursor is None else unsign_cursor(cursor, binding)
-        found, next_position = read(limit, position)
+        items, next_position = read(limit, position)
         next_cursor = None if next_position is None else sign_cursor(binding, next_position)
-        return self.respond({"items": [document(item) for item in found], "next_cursor": next_cursor})
+        return self.respond({"items": [document(item) for item in items], "next_cursor": next_cursor})
 
     def respond_with_etag(self, data: Mapping[str, Any]) -> HttpResponse:
         """Responds with a weak `ETag` over all of `data`; 304 without a body if the caller has it already."""

@@ -45,43 +45,47 @@ class ObservationCollector(Collector):
         build.add_metric([VERSION, platform.python_version(), connections[DATABASE].vendor], 1)
         yield build
         try:
-            found, is_readable = observation.latest(), True
+            snapshot, is_readable = observation.latest(), True
         except Error as error:
             telemetry.observation_unreadable(error)  # logs the error
-            found, is_readable = None, False
+            snapshot, is_readable = None, False
         yield _unlabeled_gauge(
             "orbit_observation_readable",
             "1 if the latest observation could be read from the database",
             int(is_readable),
         )
-        if found is not None:
-            yield from _gauges(found)
+        if snapshot is not None:
+            yield from _gauges(snapshot)
 
 
-def _gauges(found: Observation) -> Iterable[Metric]:
-    yield from _observation_gauges(found)
-    yield from _backlog_gauges(found)
-    yield from _queue_gauges(found)
-    yield from _application_gauges(found)
-    yield from _attention_gauges(found)
-    yield from _consistency_gauges(found)
+def _gauges(snapshot: Observation) -> Iterable[Metric]:
+    yield from _observation_gauges(snapshot)
+    yield from _backlog_gauges(snapshot)
+    yield from _queue_gauges(snapshot)
+    yield from _application_gauges(snapshot)
+    yield from _attention_gauges(snapshot)
+    yield from _consistency_gauges(snapshot)
 
 
-def _observation_gauges(found: Observation) -> Iterable[Metric]:
+def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
     """Yields when the observation was taken, how long that took, and what it left out."""
     yield _unlabeled_gauge(
-        "orbit_observation_timestamp_seconds", "Time of the latest observation", found.taken_at / US_PER_SECOND
+        "orbit_observation_timestamp_seconds", "Time of the latest observation", snapshot.taken_at / US_PER_SECOND
     )
-    yield _unlabeled_gauge("orbit_observation_seconds", "Duration of the latest observation", found.seconds)
+    yield _unlabeled_gauge("orbit_observation_seconds", "Duration of the latest observation", snapshot.seconds)
     yield _unlabeled_gauge(
-        "orbit_observation_queues_left_out", "Queues with unfinished tasks that the observation skipped", found.left_out
+        "orbit_observation_queues_left_out",
+        "Queues with unfinished tasks that the observation skipped",
+        snapshot.left_out,
     )
     yield _unlabeled_gauge(
-        "orbit_observation_tasks_left_out", "Queued tasks in long queues that the observation did not count", found.cut
+        "orbit_observation_tasks_left_out",
+        "Queued tasks in long queues that the observation did not count",
+        snapshot.cut,
     )
 
 
-def _backlog_gauges(found: Observation) -> Iterable[Metric]:
+def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
     """Yields the due tasks of each *tier*, which here is one priority in one queue."""
     backlog = _gauge(
         "orbit_backlog_tasks", "Due tasks that have not been claimed, by queue and priority", (*_QUEUE, "priority")
@@ -90,25 +94,25 @@ def _backlog_gauges(found: Observation) -> Iterable[Metric]:
     starving = _gauge(
         "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*_QUEUE, "priority")
     )
-    for tier in found.tiers:
+    for tier in snapshot.tiers:
         labels = [tier.application, tier.namespace, tier.queue, str(tier.priority)]
         backlog.add_metric(labels, tier.waiting)
         oldest.add_metric(labels, tier.oldest_seconds)
         starving.add_metric(labels, float(tier.is_starving))
     yield from (backlog, oldest, starving)
     yield _unlabeled_gauge(
-        "orbit_starving_tiers", "Number of starving priorities across all queues", len(found.starving)
+        "orbit_starving_tiers", "Number of starving priorities across all queues", len(snapshot.starving)
     )
 
 
-def _queue_gauges(found: Observation) -> Iterable[Metric]:
+def _queue_gauges(snapshot: Observation) -> Iterable[Metric]:
     unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", _QUEUE)
     running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", _QUEUE)
     paused = _gauge("orbit_queue_paused", "1 if the queue is paused", _QUEUE)
     scheduled = _gauge(
         "orbit_queue_scheduled", "Tasks that are not due yet: delayed, or waiting for a retry", (*_QUEUE, "why")
     )
-    for queue in found.queues:
+    for queue in snapshot.queues:
         labels = [queue.application, queue.namespace, queue.queue]
         unfinished.add_metric(labels, queue.unfinished)
         running.add_metric(labels, queue.running)
@@ -118,42 +122,42 @@ def _queue_gauges(found: Observation) -> Iterable[Metric]:
     yield from (unfinished, running, paused, scheduled)
 
 
-def _application_gauges(found: Observation) -> Iterable[Metric]:
+def _application_gauges(snapshot: Observation) -> Iterable[Metric]:
     app_unfinished = _gauge("orbit_application_unfinished", "Unfinished tasks of an application", ("application",))
     app_running = _gauge("orbit_application_running", "Reserved or running tasks of an application", ("application",))
-    for application in found.applications:
+    for application in snapshot.applications:
         app_unfinished.add_metric([application.name], application.unfinished)
         app_running.add_metric([application.name], application.running)
     yield from (app_unfinished, app_running)
 
 
-def _attention_gauges(found: Observation) -> Iterable[Metric]:
+def _attention_gauges(snapshot: Observation) -> Iterable[Metric]:
     """Yields the number and the age of the items that an operator must deal with."""
     attention = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
     attention_age = _gauge(
         "orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",)
     )
-    for need in found.needs:
+    for need in snapshot.needs:
         attention.add_metric([need.kind], need.count)
         attention_age.add_metric([need.kind], need.oldest_seconds)
     yield from (attention, attention_age)
 
 
-def _consistency_gauges(found: Observation) -> Iterable[Metric]:
+def _consistency_gauges(snapshot: Observation) -> Iterable[Metric]:
     """Yields the *drift*, by which stored counters differ from fresh counts, and the result of `orbit_check`."""
     drift = _gauge(
         "orbit_counter_drift",
         "Counter drift: queues compared with their tasks, applications with their queues",
         ("counter",),
     )
-    for prefix, drifts in (("", found.drifts), ("application_", found.application_drifts)):
+    for prefix, drifts in (("", snapshot.drifts), ("application_", snapshot.application_drifts)):
         drift.add_metric([f"{prefix}unfinished"], sum(off_by.unfinished for off_by in drifts))
         drift.add_metric([f"{prefix}running"], sum(off_by.running for off_by in drifts))
     yield drift
-    if found.check_at is not None and found.check_faults is not None:
-        yield _unlabeled_gauge("orbit_check_faults", "Faults that the last orbit_check found", found.check_faults)
+    if snapshot.check_at is not None and snapshot.check_faults is not None:
+        yield _unlabeled_gauge("orbit_check_faults", "Faults that the last orbit_check found", snapshot.check_faults)
         yield _unlabeled_gauge(
-            "orbit_check_timestamp_seconds", "Time of the last orbit_check run", found.check_at / US_PER_SECOND
+            "orbit_check_timestamp_seconds", "Time of the last orbit_check run", snapshot.check_at / US_PER_SECOND
         )
 
 

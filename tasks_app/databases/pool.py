@@ -137,8 +137,8 @@ class ConnectionPool:
             if not self._waiting:
                 self._is_shrunken = self._overlaps <= OVERLAPS_MAX
             self._overlaps = 0
-            kept = 0 if self._is_in_use() else 1  # the idle connections to keep, so that one is open in all
-            while self._is_shrunken and len(self._idle) > kept:
+            idle_max = 0 if self._is_in_use() else 1  # the idle connections to keep, so that one is open in all
+            while self._is_shrunken and len(self._idle) > idle_max:
                 self._idle.pop(0).close()
 
     def close_idle(self) -> None:

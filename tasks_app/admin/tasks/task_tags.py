@@ -80,21 +80,21 @@ class TaggedTasks:
         """Returns the next `count` task IDs beyond the cursor, or the first ones if it is None."""
         beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
         id_range = _comparisons(scan_of(self._request).key_range)
-        found = set(self.other_ids)
+        task_ids = set(self.other_ids)
         if cursor is not None:
             id_range.append((f"g.task_id {beyond} %s", [cursor]))
-            found = {task_id for task_id in found if (task_id > cursor if ascending else task_id < cursor)}
+            task_ids = {task_id for task_id in task_ids if (task_id > cursor if ascending else task_id < cursor)}
         handler = self._request.GET.get(task_filters.HandlerFilter.parameter_name, "").strip()
         handler_refs = handlers_named(self._request, handler) if handler else []
-        wanted = _filtered_states(self._request).intersection(states)
-        wants_every_state = wanted == set(TaskState)
+        wanted_states = _filtered_states(self._request).intersection(states)
+        wants_every_state = wanted_states == set(TaskState)
         is_unknown_handler = bool(handler) and not handler_refs
-        if wanted and not is_unknown_handler:
+        if wanted_states and not is_unknown_handler:
             for namespace_id in namespaces_with_tag(self._request, self._tag):
                 # These are the index ranges that hold the matches. An empty list of states or handlers means all.
-                seeks = tags.seeks(namespace_id, self._tag, () if wants_every_state else wanted, handler_refs)
-                found.update(tags.task_ids(seeks, id_range, direction, count))
-        return sorted(found, reverse=not ascending)[:count]
+                seeks = tags.seeks(namespace_id, self._tag, () if wants_every_state else wanted_states, handler_refs)
+                task_ids.update(tags.task_ids(seeks, id_range, direction, count))
+        return sorted(task_ids, reverse=not ascending)[:count]
 
     def in_states(self, states: Collection[TaskState]) -> Q:
         """Returns a condition that lists the candidates in these states, or an empty one if there are too many."""
@@ -104,8 +104,8 @@ class TaggedTasks:
 
 def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
     """Returns the listed namespaces in which some task has the tag."""
-    listed = task_filters.listed_namespace_ids(request)
-    namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(request) if listed is None else listed)
+    listed_ids = task_filters.listed_namespace_ids(request)
+    namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(request) if listed_ids is None else listed_ids)
     rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=tag).order_by("task_id")
     return list(namespaces.filter(IsNull(Subquery(rows.values("task_id")[:1]), False)).values_list("pk", flat=True))
 
@@ -136,5 +136,7 @@ def links(task: Task) -> str:
         return ""
     address = reverse("admin:tasks_app_task_changelist")
     link = '<a class="orbit-tag" href="{0}?{1}" title="{2}">{2}</a>'
-    each = format_html_join(" ", link, ((address, urlencode({TagFilter.parameter_name: tag}), tag) for tag in names))
-    return format_html('<span class="orbit-tags">{}</span>', each)
+    tag_links = format_html_join(
+        " ", link, ((address, urlencode({TagFilter.parameter_name: tag}), tag) for tag in names)
+    )
+    return format_html('<span class="orbit-tags">{}</span>', tag_links)

@@ -119,20 +119,24 @@ class Timeline:
         """The rows of this page, with their bars. The last page also shows what the task is doing now."""
         rows = []
         # A child's row follows that of its gather. Children that belong to no gather come at the end of the last page.
-        unplaced = {child.task_id: child for child in self.shown_children}
+        unplaced_children = {child.task_id: child for child in self.shown_children}
         for number, _record_number, entry in self.page:
             if entry is not None:
                 rows.append(self._entry_row(entry))
                 rows += [
-                    self._child_row(unplaced.pop(child_id)) for child_id in entry.child_ids if child_id in unplaced
+                    self._child_row(unplaced_children.pop(child_id))
+                    for child_id in entry.child_ids
+                    if child_id in unplaced_children
                 ]
             elif number in self._attempts:
                 rows += self._run_now_rows(number)
                 rows.append(self._attempt_row(self._attempts[number]))
         if not self.page.has_next():
-            gathered = {child_id for entry in self._entries for child_id in entry.child_ids}
+            gathered_ids = {child_id for entry in self._entries for child_id in entry.child_ids}
             rows += self._unrecorded_waits()
-            rows += [self._child_row(child) for child in unplaced.values() if child.task_id not in gathered]
+            rows += [
+                self._child_row(child) for child in unplaced_children.values() if child.task_id not in gathered_ids
+            ]
             rows += self._current_state()
             rows += self._run_now_rows(self.task.attempts + 1)
         place(rows)  # sets each row's bars
@@ -176,8 +180,8 @@ class Timeline:
         """The attempts of this page, the one before them, and the latest one."""
         # No attempt has the number 0, so an empty page adds none.
         numbers = [item.attempt for item in self.page] or [0]
-        wanted = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
-        attempts = Attempt.objects.filter(wanted, task_id=self.task.task_id).defer("result")
+        is_needed = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
+        attempts = Attempt.objects.filter(is_needed, task_id=self.task.task_id).defer("result")
         return {attempt.number: attempt for attempt in attempts}
 
     @property
@@ -199,14 +203,14 @@ class Timeline:
 
     def _run_now_rows(self, attempt: int) -> Iterator[Row]:
         """Yields a row for each "Run now" request that brought this attempt forward."""
-        for entry in self._run_now_entries:
-            data = json.loads(entry.data or "{}")
+        for audit_row in self._run_now_entries:
+            data = json.loads(audit_row.data or "{}")
             if data["attempt"] == attempt:
                 planned = _("Was scheduled for %(time)s") % {
                     "time": exact_time(datetime.fromisoformat(data["was_due_at"]))
                 }
-                author = " · ".join(filter(None, (entry.actor, entry.reason)))
-                yield Row("state", _("Run now"), _("Made due"), "info", entry.created_at, notes=[planned, author])
+                author = " · ".join(filter(None, (audit_row.actor, audit_row.reason)))
+                yield Row("state", _("Run now"), _("Made due"), "info", audit_row.created_at, notes=[planned, author])
 
     def _attempt_row(self, attempt: Attempt) -> Row:
         name = _("Attempt %(number)s") % {"number": attempt.number}
@@ -360,9 +364,9 @@ class Timeline:
         if is_latest and self._is_suspended and self._wait is not None and self._wait.child_id is not None:
             return None
         children = Task.objects.filter(task_id__in=entry.child_ids, namespace_id=self.task.namespace_id)
-        found = children.aggregate(unfinished=Count("pk", filter=Q(finished_at=None)), last=Max("finished_at"))
-        finished_at: datetime = found["last"] or entry.first.done_at or self.end
-        return None if found["unfinished"] or finished_at > self.end else finished_at
+        totals = children.aggregate(unfinished=Count("pk", filter=Q(finished_at=None)), last=Max("finished_at"))
+        finished_at: datetime = totals["last"] or entry.first.done_at or self.end
+        return None if totals["unfinished"] or finished_at > self.end else finished_at
 
     def _pending(self, kind: str, name: str, start: datetime | None, until: datetime | None = None) -> Row:
         """Returns the row of a wait that has not ended, or that the end of the task interrupted."""

@@ -85,14 +85,14 @@ class UnknownOutcomePages(ResolveSelectionPage):
         """Shows every incident, or those of the `incident`, worker `session` or `task` in the query string."""
         self.authorize(request)
         incident_id, session_id, task_id = map(request.GET.get, ("incident", "session", "task"))
-        found = [
+        matching = [
             incident
             for incident in incidents.open_incidents(namespace_ids(request))
             if (not incident_id or incident_id == incident.incident_id)
             and (not session_id or session_id in incident.workers)
             and (not task_id or any(task.task_id == task_id for task in incident.tasks))
         ]
-        page = Paginator(found, INCIDENTS_PER_PAGE).get_page(request.GET.get("page"))
+        page = Paginator(matching, INCIDENTS_PER_PAGE).get_page(request.GET.get("page"))
         context = {
             "page": page,
             "incidents": _cards(request, list(page)),
@@ -104,16 +104,18 @@ class UnknownOutcomePages(ResolveSelectionPage):
         return self.render(request, "unknown_outcomes.html", _("Unknown outcomes"), **context)
 
 
-def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, object]]:
+def _cards(request: HttpRequest, on_page: Sequence[Incident]) -> list[dict[str, object]]:
     """Returns the template context of each incident's card."""
     now_us = database_now_us()
     may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
-    namespaces = Namespace.objects.select_related("application").in_bulk({incident.namespace_id for incident in shown})
-    worker_names = {name for incident in shown for name in incident.workers.values()}
+    namespaces = Namespace.objects.select_related("application").in_bulk(
+        {incident.namespace_id for incident in on_page}
+    )
+    worker_names = {name for incident in on_page for name in incident.workers.values()}
     # A task can outlive its worker's session, so only the sessions that are still kept get a link.
-    kept = {session_id for name in worker_names for session_id in sessions_named(request, name)}
+    existing_sessions = {session_id for name in worker_names for session_id in sessions_named(request, name)}
     # This maps the ID of each task whose last attempt is still running to its worker's name.
-    still_running = reporting_workers([task.task_id for incident in shown for task in incident.tasks])
+    still_running = reporting_workers([task.task_id for incident in on_page for task in incident.tasks])
     return [
         {
             "id": incident.incident_id,
@@ -122,14 +124,15 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
             "namespace": namespaces.get(incident.namespace_id),
             "since": relative_time(to_datetime(incident.first_at), now_us),
             "workers": [
-                (name, session_id if session_id in kept else None) for session_id, name in incident.workers.items()
+                (name, session_id if session_id in existing_sessions else None)
+                for session_id, name in incident.workers.items()
             ],
             "query": _query(incident),
             "groups": [
                 _group(incident, handler, tasks, still_running) for handler, tasks in incident.by_handler.items()
             ],
         }
-        for incident in shown
+        for incident in on_page
     ]
 
 

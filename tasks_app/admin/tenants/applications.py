@@ -93,8 +93,8 @@ def _queues_of(application: Application, *, paused: bool) -> QuerySet[Queue]:
     is_dangerous=True,
 )
 def _pause_all(operator: Operator, application: Application, data: FormData) -> Outcome:
-    done = [queues.pause(operator, queue, data) for queue in _queues_of(application, paused=False)]
-    return Outcome(_("Queues paused: %(count)s.") % {"count": len(done)})
+    outcomes = [queues.pause(operator, queue, data) for queue in _queues_of(application, paused=False)]
+    return Outcome(_("Queues paused: %(count)s.") % {"count": len(outcomes)})
 
 
 @ACTIONS.add(
@@ -106,8 +106,8 @@ def _pause_all(operator: Operator, application: Application, data: FormData) -> 
     applies_to=lambda application: _queues_of(application, paused=True).exists(),
 )
 def _resume_all(operator: Operator, application: Application, data: FormData) -> Outcome:
-    done = [queues.resume(operator, queue, data) for queue in _queues_of(application, paused=True)]
-    return Outcome(_("Queues resumed: %(count)s.") % {"count": len(done)})
+    outcomes = [queues.resume(operator, queue, data) for queue in _queues_of(application, paused=True)]
+    return Outcome(_("Queues resumed: %(count)s.") % {"count": len(outcomes)})
 
 
 @admin.register(Application)

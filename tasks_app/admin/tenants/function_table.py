@@ -57,14 +57,14 @@ def context(request: HttpRequest) -> dict[str, object]:
     sort = sort if sort in COLUMNS or sort == "name" else "count"
     search, only_paused = request.GET.get("q", "").strip(), request.GET.get("paused") == "1"
     report = functions.report(period, application_ids(request))
-    found = [function for function in report.functions if search.casefold() in function.name.casefold()]
+    matches = [function for function in report.functions if search.casefold() in function.name.casefold()]
     if only_paused:
-        found = [function for function in found if function.is_paused]
+        matches = [function for function in matches if function.is_paused]
     # Sorting is stable, so this order by name also breaks the ties of the second sort.
-    found.sort(key=lambda function: (function.name, function.handler_ref))
+    matches.sort(key=lambda function: (function.name, function.handler_ref))
     if sort in COLUMNS:
-        found.sort(key=lambda function: COLUMNS[sort].value(function) or 0, reverse=True)
-    page = Paginator(found, ROWS_PER_PAGE).get_page(request.GET.get("page"))
+        matches.sort(key=lambda function: COLUMNS[sort].value(function) or 0, reverse=True)
+    page = Paginator(matches, ROWS_PER_PAGE).get_page(request.GET.get("page"))
     return {
         "periods": PERIODS,
         "period": period.name,

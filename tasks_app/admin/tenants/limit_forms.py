@@ -85,19 +85,19 @@ def rate_values(rate: StartRate | None, names: tuple[str, ...] = RATE_FIELDS) ->
 def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> StartRate | None:
     """Returns the start rate that the three fields `names` describe. Adds an error if its period is invalid."""
     data = form.cleaned_data
-    starts, period, unit = names  # the names of the fields, not their values
-    if data.get(starts) is None or form.has_error(period) or form.has_error(unit):
+    starts_name, period_name, unit_name = names
+    if data.get(starts_name) is None or form.has_error(period_name) or form.has_error(unit_name):
         return None
-    if data[period] is None or not data[unit]:
-        form.add_error(period, _("A start rate needs a period."))
+    if data[period_name] is None or not data[unit_name]:
+        form.add_error(period_name, _("A start rate needs a period."))
         return None
-    per_ms = data[period] * int(data[unit])
+    per_ms = data[period_name] * int(data[unit_name])
     if per_ms > limits.START_RATE_PER_MS_MAX:
         day_ms = _UNITS[0][0]
         days = limits.START_RATE_PER_MS_MAX // day_ms
-        form.add_error(period, _("The period can be at most %(days)s days.") % {"days": days})
+        form.add_error(period_name, _("The period can be at most %(days)s days.") % {"days": days})
         return None
-    return data[starts], per_ms
+    return data[starts_name], per_ms
 
 
 def limits_of(data: FormData) -> dict[str, Any]:

@@ -254,8 +254,8 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
         """Returns the columns. A link to retrying tasks and the Pause button appear only if the user may use them."""
         retrying = "retrying_link" if request.user.has_perm("tasks_app.view_task") else "retrying"
-        shown = tuple(retrying if name == "retrying" else name for name in super().get_list_display(request))
-        return (*shown, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else shown
+        names = tuple(retrying if name == "retrying" else name for name in super().get_list_display(request))
+        return (*names, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else names
 
     def complete(self, rows: list[Any]) -> None:
         """Sets `waits` and `worker_count` on each queue of the list's page. The columns below read them."""
@@ -321,27 +321,27 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
         """Returns the context of `panel_template`, the summary on the object's page."""
         principal = operator_of(target.namespace_id)  # It has every permission in the namespace.
-        found = statistics.of_queue(principal, target.queue_id, states=sorted(UNFINISHED))
+        stats = statistics.of_queue(principal, target.queue_id, states=sorted(UNFINISHED))
         # `head_task_id` is the first due task in dispatch order. The page explains why it has not been claimed.
-        why = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
+        why = None if stats.head_task_id is None else wait_reasons.explain(stats.head_task_id)
         last_hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
-        waited_ms = max(found.oldest_waiting_ms.values(), default=None)
+        waited_ms = max(stats.oldest_waiting_ms.values(), default=None)
         return {
             "heading": target.name,
-            "statistics": found,
+            "statistics": stats,
             "figures": [
-                (_("Due"), f"{sum(found.backlog.values()):,}"),
+                (_("Due"), f"{sum(stats.backlog.values()):,}"),
                 (_("Longest wait"), columns.EMPTY if waited_ms is None else short_duration(waited_ms)),
                 (_("Workers"), f"{wait_reasons.workers_per_queue(target.namespace_id)[target.pk]:,}"),
                 (_("Running"), usage_text(target.running, target.max_running)),
-                (_("Retrying"), f"{found.backing_off:,}"),
+                (_("Retrying"), f"{stats.backing_off:,}"),
                 (_("Unfinished"), usage_text(target.unfinished, target.max_unfinished)),
             ],
             "retrying_address": _retrying_address(target),
             "settings": [(_("Status"), self.status(target)), *_setting_rows(target)],
             "backlog": [
-                (priority, f"{count:,}", duration_text(found.oldest_waiting_ms[priority] * US_PER_MS))
-                for priority, count in found.backlog.items()
+                (priority, f"{count:,}", duration_text(stats.oldest_waiting_ms[priority] * US_PER_MS))
+                for priority, count in stats.backlog.items()
             ],
             "head_why": None if why is None else reasons.sentence(why),
             # The template calls this, so the pages of actions, which do not show the keys, skip its queries.

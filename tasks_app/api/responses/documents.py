@@ -240,21 +240,21 @@ def firing_document(firing: PlanFiring) -> Document:
     return _without_none(members)
 
 
-def statistics_document(found: QueueStatistics, head: Waiting | None) -> Document:
+def statistics_document(stats: QueueStatistics, head: Waiting | None) -> Document:
     """Serializes queue statistics. `head` explains why the first task is waiting, or is None if no task is."""
-    budget = {"left": found.starts_left, "next_at": _instant(found.next_start_at)}
+    budget = {"left": stats.starts_left, "next_at": _instant(stats.next_start_at)}
     return {
-        "counts": dict(found.counts),
-        "backing_off": found.backing_off,
-        "backlog_by_priority": {str(priority): count for priority, count in found.backlog.items()},
+        "counts": dict(stats.counts),
+        "backing_off": stats.backing_off,
+        "backlog_by_priority": {str(priority): count for priority, count in stats.backlog.items()},
         "oldest_waiting_ms_by_priority": {
-            str(priority): waited for priority, waited in found.oldest_waiting_ms.items()
+            str(priority): waited for priority, waited in stats.oldest_waiting_ms.items()
         },
-        "starving_priorities": found.starving_priorities,
-        "running": found.counts[TaskState.RUNNING],
-        "reserved": found.counts[TaskState.RESERVED],
-        "start_budget": None if found.starts_left is None else budget,
-        "head_waiting": None if head is None else {"task_id": found.head_task_id, **waiting_document(head)},
+        "starving_priorities": stats.starving_priorities,
+        "running": stats.counts[TaskState.RUNNING],
+        "reserved": stats.counts[TaskState.RESERVED],
+        "start_budget": None if stats.starts_left is None else budget,
+        "head_waiting": None if head is None else {"task_id": stats.head_task_id, **waiting_document(head)},
     }
 
 

@@ -106,12 +106,14 @@ def firings(principal: Principal, page: tuple[list[PlanFiring], int | None]) -> 
 
     Each version of a plan names its own queue, so an earlier version may have fired into a queue outside the scope.
     """
-    found, before = page
-    if principal.queue_scope is None or not found:
+    page_firings, before = page
+    if principal.queue_scope is None or not page_firings:
         return page
-    fired = PlanVersion.objects.filter(plan_id=found[0].plan_id, version__in={firing.version for firing in found})
-    visible = _versions_in_scope(principal, fired)
-    return [firing for firing in found if (firing.plan_id, firing.version) in visible], before
+    versions = PlanVersion.objects.filter(
+        plan_id=page_firings[0].plan_id, version__in={firing.version for firing in page_firings}
+    )
+    visible = _versions_in_scope(principal, versions)
+    return [firing for firing in page_firings if (firing.plan_id, firing.version) in visible], before
 
 
 def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tuple[Sequence[PlanView], str | None]:
@@ -121,19 +123,19 @@ def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tupl
     can decode. If the last plan is a hidden one, its ID is therefore replaced with a made-up one, from which the list
     continues in the same way.
     """
-    found, last = page
-    if last is None or principal.queue_scope is None:
+    visible_plans, last_id = page
+    if last_id is None or principal.queue_scope is None:
         return page
-    if found and found[-1].plan.plan_id == last:  # The last plan is a visible one.
+    if visible_plans and visible_plans[-1].plan.plan_id == last_id:  # The last plan is a visible one.
         return page
-    later = Plan.objects.filter(namespace_id=principal.namespace_id, plan_id__gt=last).order_by("plan_id")
-    following = later.values_list("plan_id", flat=True).first()
-    if following is None:
-        return found, None
+    later = Plan.objects.filter(namespace_id=principal.namespace_id, plan_id__gt=last_id).order_by("plan_id")
+    next_id = later.values_list("plan_id", flat=True).first()
+    if next_id is None:
+        return visible_plans, None
     # Keep the hidden ID up to the first digit in which it differs from the next plan's, and fill up with "f". For
     # example, between a137 and a582 the result is a1ff. It sorts before the next plan, and not before the hidden one.
-    shared = len(os.path.commonprefix([last, following]))
-    return found, last[: shared + 1].ljust(len(last), "f")
+    common_digits = len(os.path.commonprefix([last_id, next_id]))
+    return visible_plans, last_id[: common_digits + 1].ljust(len(last_id), "f")
 
 
 def _with_readable_definition(principal: Principal, document: Document, raw: str) -> Document:

@@ -85,9 +85,9 @@ class Feed(_Events):
         limit = self.query.page_limit()
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=WAIT_MS_MAX)
         after, since = self._start()
-        found = event_feed.read_feed(self.principal, limit=limit, after=after, since=since)
-        end = Place(found.next_position, since)
-        items = [self.serialize(event, since) for event in found.events]
+        feed_page = event_feed.read_feed(self.principal, limit=limit, after=after, since=since)
+        end = Place(feed_page.next_position, since)
+        items = [self.serialize(event, since) for event in feed_page.events]
         response = self.respond({"items": items, "next_cursor": feed_cursor(self.principal, end)})
         if not items:
             namespace_id = self.principal.namespace_id
@@ -102,7 +102,7 @@ class Feed(_Events):
         After a wait, the request runs again and continues where it was. If it evaluated `after=now` again, it would
         skip the event that woke it.
         """
-        earlier = long_polling.earlier_wait(self.http)
-        if "position" in earlier:
-            return Place(earlier["position"], earlier["since"])
+        wait_state = long_polling.earlier_wait(self.http)
+        if "position" in wait_state:
+            return Place(wait_state["position"], wait_state["since"])
         return feed_place(self.principal, self.query.text("after"))

@@ -168,11 +168,11 @@ class QueueStats(Endpoint):
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         states = self.query.choices("state", TaskState.values) or TaskState.values
-        found = statistics.of_queue(self.principal, queue_id, states={*states, *UNFINISHED})
+        stats = statistics.of_queue(self.principal, queue_id, states={*states, *UNFINISHED})
         # `head` explains why the first due task waits. `visibility.waiting` removes the tasks that the caller may not
         # see.
-        head = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
-        return self.respond({"stats": statistics_document(found, visibility.waiting(self.principal, head))})
+        head = None if stats.head_task_id is None else wait_reasons.explain(stats.head_task_id)
+        return self.respond({"stats": statistics_document(stats, visibility.waiting(self.principal, head))})
 
 
 class QueueKeys(Endpoint):

@@ -203,8 +203,8 @@ class Tasks(TaskEndpoint):
         binding = _list_binding(self.principal.namespace_id, filters)
 
         def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
-            found, last = task_lists.page(self.principal, filters, limit=limit, before=before)
-            return visibility.tasks(self.principal, found), last
+            tasks, last = task_lists.page(self.principal, filters, limit=limit, before=before)
+            return visibility.tasks(self.principal, tasks), last
 
         return self.respond_with_page(binding, read, lambda task: task_summary(task, self.principal.policy))
 

@@ -57,9 +57,9 @@ class UnknownTasks(Endpoint):
                 and handler in (None, task.handler)
                 and incident_id in (None, task.incident_id)
             )
-            found = list(islice(matching, limit + 1))  # One extra task shows whether there is another page.
-            last_id = found[limit - 1].task_id if len(found) > limit else None
-            return found[:limit], last_id
+            tasks = list(islice(matching, limit + 1))  # One extra task shows whether there is another page.
+            last_id = tasks[limit - 1].task_id if len(tasks) > limit else None
+            return tasks[:limit], last_id
 
         # A cursor is signed for these values, so it is valid only with the same filters.
         binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, *tag_binding(tag)]

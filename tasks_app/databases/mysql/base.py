@@ -86,11 +86,11 @@ class CursorWrapper(mysql_base.CursorWrapper):
         return self._call(self._nextset)
 
     def _nextset(self) -> Any:
-        found = self.cursor.nextset()
+        has_next = self.cursor.nextset()
         # The driver also reports "no more results" if the connection ended in the middle of the column names.
-        if found is None and (code := self.cursor.connection.errno()):
+        if has_next is None and (code := self.cursor.connection.errno()):
             raise OperationalError(code, self.cursor.connection.error())
-        return found
+        return has_next
 
     def close(self) -> None:
         """Reads the remaining results. A lost connection has none, and its error was raised already."""

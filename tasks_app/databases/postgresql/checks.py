@@ -124,16 +124,16 @@ def migration_grants(connection: BaseDatabaseWrapper) -> str:
 
 
 def _setting_faults(server: Server) -> list[str]:
-    found = []
+    messages = []
     if server.version < VERSION_MIN:
-        found.append(f"PostgreSQL {VERSION_MIN} or newer is required, found {server.version}")
+        messages.append(f"PostgreSQL {VERSION_MIN} or newer is required, found {server.version}")
     if server.encoding != "UTF8":
-        found.append(
+        messages.append(
             f"the database's encoding is {server.encoding}, but Orbit needs UTF8. Give it another database."
             f" Run: CREATE DATABASE orbit_utf8 OWNER {server.role} ENCODING 'UTF8' LOCALE 'C' TEMPLATE template0"
         )
     if not server.is_durable and not settings.ORBIT.accept_relaxed_durability:
-        found.append(
+        messages.append(
             "fsync is off, so a power failure can lose commits and corrupt the database"
             " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
             " Run: ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()"
@@ -142,12 +142,14 @@ def _setting_faults(server: Server) -> list[str]:
     # `standard_conforming_strings` to parse the statements, before the transaction's settings take effect. The driver
     # uses `DateStyle` to read the rows, when those settings may have expired.
     if not server.has_standard_strings:
-        found.append(
+        messages.append(
             f"standard_conforming_strings is off. Run: {server.set_default('standard_conforming_strings = on')}"
         )
     if not server.date_style.startswith("ISO"):
-        found.append(f"DateStyle must be ISO, but is {server.date_style}. Run: {server.set_default('DateStyle = ISO')}")
-    return found
+        messages.append(
+            f"DateStyle must be ISO, but is {server.date_style}. Run: {server.set_default('DateStyle = ISO')}"
+        )
+    return messages
 
 
 def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:

@@ -100,5 +100,5 @@ def without_preamble(packet: str) -> str:
 
 def _literal(text: str) -> str:
     """Quotes text for SQL. It also escapes `%`, which marks a parameter, and `;`, which separates statements."""
-    escaped = re.sub(r"['\\%;]", lambda found: f"\\x{ord(found[0]):02x}", text)
+    escaped = re.sub(r"['\\%;]", lambda match: f"\\x{ord(match[0]):02x}", text)
     return f"E'{escaped}'"

@@ -50,7 +50,7 @@ _LAST_ENTRY_IS_NEWER: Final = (
 
 def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int]:
     """Returns the holders that are older than `before_us`, each with the time since which it is known to exist."""
-    found: dict[str, int] = {}
+    since_by_holder: dict[str, int] = {}
     estimates: dict[str, int | None] = {}  # by horizon, which many sessions can share
     with connection.cursor() as cursor:
         cursor.execute(_HOLDERS)
@@ -59,8 +59,8 @@ def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int
                 estimates[horizon] = _estimate_start(cursor, horizon, before_us)
             since_us = began_us or estimates[horizon]
             if since_us is not None and since_us <= before_us:
-                found[name] = min(since_us, found.get(name, since_us))
-    return found
+                since_by_holder[name] = min(since_us, since_by_holder.get(name, since_us))
+    return since_by_holder
 
 
 def _estimate_start(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:

@@ -83,7 +83,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
 
     def _set_lock_timeout(self, seconds: float) -> None:
         """Limits the next transaction's wait for the write lock to `seconds`, or to the default if that is shorter."""
-        wanted = lock_seconds(seconds, default=SQLITE_LOCK_SECONDS)
-        if wanted != self._lock_wait:
-            self.connection.execute(f"PRAGMA busy_timeout = {wanted * 1000}")
-            self._lock_wait = wanted
+        timeout_seconds = lock_seconds(seconds, default=SQLITE_LOCK_SECONDS)
+        if timeout_seconds != self._lock_wait:
+            self.connection.execute(f"PRAGMA busy_timeout = {timeout_seconds * 1000}")
+            self._lock_wait = timeout_seconds

@@ -28,12 +28,12 @@ class NotSent(Exception):
 
 def configured() -> dict[str, Send]:
     """Returns a function that sends an alert for each configured destination, by the destination's name."""
-    found: dict[str, Send] = {}
+    senders: dict[str, Send] = {}
     if settings.ORBIT.alert_webhook_url:
-        found["webhook"] = _post
+        senders["webhook"] = _post
     if settings.ORBIT.alert_emails:
-        found["mail"] = _mail
-    return found
+        senders["mail"] = _mail
+    return senders
 
 
 def _post(summary: Summary) -> None:

@@ -110,13 +110,15 @@ def incidents_needing_person(namespace_id: str, queue_scope: Collection[str] | N
 
     While an inquiry is asking workers about a task's outcome, the task may still resolve itself, and needs no person.
     """
-    found = []
+    problems = []
     for incident in open_incidents([namespace_id]):
         visible = [task for task in incident.tasks if queue_scope is None or task.queue_id in queue_scope]
         if tasks := tuple(task for task in visible if task.needs_person):
             times = [task.needs_person_since or task.since for task in tasks]
-            found.append(_incident_problem(replace(incident, tasks=tasks), times, resolving=len(visible) - len(tasks)))
-    return found
+            problems.append(
+                _incident_problem(replace(incident, tasks=tasks), times, resolving=len(visible) - len(tasks))
+            )
+    return problems
 
 
 def _incident_problem(incident: Incident, times: Collection[int], *, resolving: int = 0) -> Problem:
@@ -161,9 +163,9 @@ def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) 
     tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
     dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
     halted = halts.of_namespace(namespace_id, queue_scope)
-    if found := _halt_problems(halted):
+    if halt_problems := _halt_problems(halted):
         dead = dead.exclude(pk__in=halted.values("head_id"))
-    return found + _dead_letter_problems(namespace_id, dead)
+    return halt_problems + _dead_letter_problems(namespace_id, dead)
 
 
 def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
@@ -201,7 +203,7 @@ def stalled_queues() -> dict[str, list[Problem]]:
     """
     observed = observation.latest()
     starving = observed.starving if observed else ()
-    found: dict[str, list[Problem]] = {}
+    problems: dict[str, list[Problem]] = {}
     for queue in Queue.objects.filter(pk__in={tier.queue_id for tier in starving}, paused=False).order_by("name"):
         seconds = max(tier.oldest_seconds for tier in starving if tier.queue_id == queue.pk)
         facts = {
@@ -213,8 +215,8 @@ def stalled_queues() -> dict[str, list[Problem]]:
         # lasts.
         times = [from_datetime(queue.created_at)]
         problem = Problem(queue.pk, 1, facts, f"/admin/tasks_app/queue/{queue.pk}/change/", times)
-        found.setdefault(queue.namespace_id, []).append(problem)
-    return found
+        problems.setdefault(queue.namespace_id, []).append(problem)
+    return problems
 
 
 def _listed(counts: Counter[str]) -> str:

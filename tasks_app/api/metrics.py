@@ -73,6 +73,7 @@ def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
         "orbit_observation_timestamp_seconds", "Time of the latest observation", snapshot.taken_at / US_PER_SECOND
     )
     yield _unlabeled_gauge("orbit_observation_seconds", "Duration of the latest observation", snapshot.seconds)
+    # An observation reads a limited number of queues and tasks. `left_out` and `cut` count those beyond the limits.
     yield _unlabeled_gauge(
         "orbit_observation_queues_left_out",
         "Queues with unfinished tasks that the observation skipped",

@@ -5,7 +5,8 @@ makes those calls around each transaction, and opens and checks the connections.
 
 Each thread borrows for a *key*, which is usually the application that it is working for. A free connection goes to the
 waiting key with the fewest loans. No key may have more than 75% of the connections that the other keys leave. One
-connection, the *reserve*, is set aside for lease renewals, so that busy tenants cannot make leases expire.
+connection is set aside for lease renewals, so that busy tenants cannot make leases expire. The code calls it the
+*reserve*, which is unrelated to a worker's reserve of tasks.
 
 An idle server should keep only one connection open, so the pool counts *overlaps*: requests that find a connection in
 use. A periodic job calls `shrink`. If there were few overlaps, the pool becomes *shrunken*: it lends one connection at
@@ -166,7 +167,8 @@ class ConnectionPool:
         while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
             free = self.size - 1 - self._held.total()  # without the reserve
-            # Nothing is free, or even the key with the fewest loans has its full share.
+            # `may_take` applies the 75% rule. Stop if nothing is free, or if even this key, which has the fewest loans,
+            # has its full share.
             if not may_take(self._held[loan.key], free):
                 return
             self._held[loan.key] += 1

@@ -287,7 +287,8 @@ def run_transaction(
             elif is_lost(error):
                 _drop(connection)
                 telemetry.database_retried(code)
-                # Do not wait here for a database that is down: the caller has its own timeout.
+                # A new connection is tried only after the first try. If that fails too, the database is probably down,
+                # and the caller decides how long to wait for it.
                 if try_number >= 2:
                     raise
             else:

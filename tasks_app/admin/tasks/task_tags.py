@@ -27,7 +27,8 @@ from tasks_app.models import Namespace, Task, TaskTag
 from tasks_app.shared.tags import decode_tags
 from tasks_app.states import LEASED, UNFINISHED, TaskState
 
-# The states that the values of other filters imply, by parameter.
+# The states that a task can have if it matches another filter of the list, by that filter's parameter and value. For
+# example, `attention=DEAD` matches only FAILED tasks, so the tag's other tasks need not be read.
 _IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
     task_filters.StateFilter.parameter_name: {state.value: [state] for state in TaskState},
     task_filters.AttentionFilter.parameter_name: {"DEAD": [TaskState.FAILED], "UNKNOWN": [TaskState.UNKNOWN]},
@@ -47,10 +48,11 @@ class TagFilter(NameFilter):
     parameter_name = "tag"
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        scan = scan_of(request)
+        scan = scan_of(request)  # The filters record in this object how the list should find its rows.
         # `few_values` returns None if the tag has too many tasks to list.
         if (task_ids := search.few_values(tag_entries(namespace_ids(request), name), "task_id")) is not None:
-            # With the IDs, the list needs neither a scan nor the index that another filter has chosen (`narrowed`).
+            # The list can look these tasks up by ID. So it need not scan the table (`is_indexed`), nor read an index
+            # range that another filter has chosen (`narrowed`).
             scan.is_indexed, scan.narrowed = True, None
             return Q(pk__in=task_ids)
         scan.candidates = tagged = TaggedTasks(request, name)
@@ -66,9 +68,8 @@ class TaggedTasks:
 
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
-        self.other_ids: Sequence[
-            str
-        ] = ()  # A search sets these: tasks that match its term in another way, such as by key.
+        # `task_search.py` sets these IDs: the tasks that match the search term by key, and so need not have the tag.
+        self.other_ids: Sequence[str] = ()
         # The condition means "the task has this tag". It looks up each task's own row, because with IN, the planner
         # might read all rows of the tag.
         own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
@@ -77,7 +78,10 @@ class TaggedTasks:
     def after(
         self, cursor: str | None, ascending: bool, count: int, states: Collection[TaskState] = frozenset(TaskState)
     ) -> list[str]:
-        """Returns the next `count` task IDs beyond the cursor, or the first ones if it is None."""
+        """Returns the next `count` task IDs beyond the cursor, or the first ones if it is None.
+
+        They come from the tag's tasks in `states`, merged with `other_ids`.
+        """
         beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
         id_range = _comparisons(scan_of(self._request).key_range)
         task_ids = set(self.other_ids)
@@ -97,13 +101,16 @@ class TaggedTasks:
         return sorted(task_ids, reverse=not ascending)[:count]
 
     def in_states(self, states: Collection[TaskState]) -> Q:
-        """Returns a condition that lists the candidates in these states, or an empty one if there are too many."""
+        """Returns a condition that names the IDs of the tag's tasks in these states, to speed up a bulk action's query.
+
+        If there are too many, it returns an empty condition, which restricts nothing.
+        """
         task_ids = self.after(cursor=None, ascending=True, count=search.INLINE_MAX + 1, states=states)
         return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
 
 
 def namespaces_with_tag(request: HttpRequest, tag: str) -> list[str]:
-    """Returns the listed namespaces in which some task has the tag."""
+    """Returns the namespaces in which some task has the tag, among those that the task list is showing."""
     listed_ids = task_filters.listed_namespace_ids(request)
     namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(request) if listed_ids is None else listed_ids)
     rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=tag).order_by("task_id")

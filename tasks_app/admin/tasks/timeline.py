@@ -157,7 +157,10 @@ class Timeline:
 
     @cached_property
     def _wait(self) -> Wait | None:
-        """The wait in which the latest attempt ended, if any. Retries and snoozes do not count."""
+        """The `Wait` row that says what the latest attempt suspended the task for, if it did.
+
+        A retry or a snooze also writes such a row. It is ignored here, because the attempt's own row shows those.
+        """
         latest = Attempt.objects.filter(task_id=self.task.task_id, number=self.task.attempts)
         retry_or_snooze = latest.exclude(error=None, snoozed_until=None)
         waits = Wait.objects.filter(~Exists(retry_or_snooze), task_id=self.task.task_id, attempt=self.task.attempts)
@@ -177,7 +180,11 @@ class Timeline:
 
     @cached_property
     def _attempts(self) -> dict[int, Attempt]:
-        """The attempts of this page, the one before them, and the latest one."""
+        """The attempts that this page needs, by number.
+
+        Besides its own, it needs the attempt before them, whose end begins the first queueing time, and the task's
+        latest attempt, for `_stopped_at`.
+        """
         # No attempt has the number 0, so an empty page adds none.
         numbers = [item.attempt for item in self.page] or [0]
         is_needed = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
@@ -235,6 +242,7 @@ class Timeline:
             message = attempt.progress_message if self.may_read else None
             row.notes.append(f"{attempt.progress_percent}% {message or ''}".strip())
         if attempt.state == AttemptState.LOST and attempt.error:
+            # A lost attempt has an error only if its worker lived to report the loss.
             row.notes.append(_("The task’s process ended before it reported an outcome."))
         elif attempt.state == AttemptState.LOST:
             row.notes.append(_("The lease expired before the worker reported an outcome."))
@@ -287,6 +295,7 @@ class Timeline:
         return row
 
     def _exception_row(self, entry: Entry) -> Row:
+        """Returns the row of a step that raised an exception."""
         row = Row("step", entry.name, _("Failed"), "danger", entry.first.done_at)
         if entry.last is None:
             row.status, row.tone = _("Exception caught"), "warning"

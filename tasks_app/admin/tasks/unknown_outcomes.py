@@ -98,7 +98,7 @@ class UnknownOutcomePages(ResolveSelectionPage):
             "incidents": _cards(request, list(page)),
             "is_filtered": bool(incident_id or session_id or task_id),
             "may_resolve": self.has_resolve_permission(request),
-            "opts": None,  # the page header then shows content_title instead of "Tasks"
+            "opts": None,  # Without the model's options, the page header shows `content_title` instead of "Tasks".
             "content_title": _("Unknown outcomes"),
         }
         return self.render(request, "unknown_outcomes.html", _("Unknown outcomes"), **context)
@@ -112,7 +112,7 @@ def _cards(request: HttpRequest, on_page: Sequence[Incident]) -> list[dict[str, 
         {incident.namespace_id for incident in on_page}
     )
     worker_names = {name for incident in on_page for name in incident.workers.values()}
-    # A task can outlive its worker's session, so only the sessions that are still kept get a link.
+    # A task can outlive its worker's session, so only the sessions that still exist get a link.
     existing_sessions = {session_id for name in worker_names for session_id in sessions_named(request, name)}
     # This maps the ID of each task whose last attempt is still running to its worker's name.
     still_running = reporting_workers([task.task_id for incident in on_page for task in incident.tasks])

@@ -1,8 +1,10 @@
 """Serves two reports: the backlog of each queue, and each application's share of the work.
 
-The backlog page has a line for each queue, with a `Tier` for each priority that has due tasks. It marks a priority as
-starving if a task has waited longer than `starvation_alert_ms`. The second page also shows retention and the database's
-health.
+The backlog page has a line for each queue. A `Tier` here is one priority of a queue, with the number of its due tasks
+and their longest wait. It is *starving* if a task has waited longer than `starvation_alert_ms`. The fairness page has
+the shares, and also shows retention and the database's health.
+
+Both pages are rendered with `opts=None`, so that their header does not show the name of the model.
 """
 
 from typing import Final

@@ -27,6 +27,8 @@ ROWS_PER_PAGE: Final = 50
 
 
 class Column(NamedTuple):
+    """A column of figures. `value` returns the number by which the column sorts a function."""
+
     title: StrOrPromise
     value: Callable[[Function], int | None]
 
@@ -46,7 +48,8 @@ COLUMNS: Final = {
 }
 # The periods by name. The imported `PERIODS` has their labels.
 _PERIODS: Final = {period.name: period for period in throughput.PERIODS}
-# The value of the task list's filter `made` for each period, by the period's length in seconds.
+# The task list's filter `made` selects the tasks that were created recently. This has its value for each period, by the
+# period's length in seconds.
 _CREATED_WITHIN: Final = {seconds: name for name, seconds in CREATED_WITHIN_SECONDS.items()}
 
 

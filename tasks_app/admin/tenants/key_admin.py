@@ -88,7 +88,8 @@ class FairnessKeyAdmin(OrbitModelAdmin):
             return redirect("admin:tasks_app_queue_change", queue_id)
         return redirect(key_links.page(queue_id, name))
 
-    # -- Slow counts. The page of a queue or a key leaves them out at first, and then loads them from these views.
+    # -- Slow counts. The page of a queue or a key leaves them out at first, and then loads them from these views. In
+    # their context, `part` is the template that shows the counts, and `back` is the URL of that page.
 
     def busiest_view(self, request: HttpRequest, queue_id: str) -> HttpResponse:
         self.authorize(request)

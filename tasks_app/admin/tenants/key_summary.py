@@ -50,6 +50,8 @@ class KeyRow:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
+    """What a queue's page shows about its keys: a row for each of the busiest, and three counts of keys."""
+
     rows: list[KeyRow] | None  # None if the tasks have yet to be counted
     busy: int  # keys with ready or running tasks, including those that are not in `rows`
     with_settings: int
@@ -76,6 +78,7 @@ def of_key(queue: Queue, key: str, *, may_wait: bool = False) -> KeyRow | None:
     A key that floods its queue is usually among the busiest ones, whose counts are cached.
     """
     ready = Task.objects.filter(queue=queue, state=TaskState.READY, fairness_key=key)
+    # The slice skips `LONG_QUEUE` rows, so this tests for a long backlog without counting all of it.
     has_long_backlog = using_index(ready, "task_of_fairness_key")[statistics.LONG_QUEUE :].exists()
     if has_long_backlog:
         cached = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)

@@ -4,8 +4,8 @@
 says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
 changed while the form was open. `is_at_once` skips the confirmation.
 
-A delivery *is taken* if the endpoint accepted it. A webhook stores its `states` and `queue_ids` as text, separated by
-spaces.
+A `Delivery` here is one request to a webhook's endpoint, and `is_taken` says that the endpoint accepted it. A webhook
+stores its `states` and `queue_ids` as text, separated by spaces.
 """
 
 import json

@@ -22,7 +22,8 @@ class RequestContext:
     """The ids by which a request is known in logs and traces."""
 
     request_id: str
-    # Both of these are W3C `traceparent` values. They are equal if this server records traces.
+    # The next two are W3C `traceparent` values. If this server records traces, both name its span for the request.
+    # Otherwise `own_span` is a made-up span in the caller's trace, and both are None if the caller sent no trace.
     own_span: str | None  # identifies this request, and is sent in the response
     # The parent span of the tasks that the request creates. If this server records no traces, it is the caller's span.
     traceparent: str | None

@@ -65,6 +65,7 @@ class TasksAdvance(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
+        # The first task becomes due after `delay_ms`, and one more after each `interval_ms`.
         times = {name: fields.integer(name) or 0 for name in ("delay_ms", "interval_ms")}
         for name, value in times.items():
             require_range(name, value, 0, limits.HORIZON_MS_MAX)
@@ -91,6 +92,7 @@ class ReadyHandlers(Endpoint):
         responses={200: Returns(page(_QUEUE_HANDLERS), "A page of queues.")},
     )
     def get(self, request: Request) -> HttpResponse:
+        # The arguments identify the list for its cursors, read a page of queues, and serialize one queue.
         return self.respond_with_page(
             ["ready-handlers", self.principal.namespace_id],
             lambda limit, after: ready_handlers.page(self.principal, limit=limit, after=after),

@@ -28,7 +28,10 @@ TAG: Final = "events"
 
 class _Events(Endpoint):
     def serialize(self, event: Event, since: int = 0) -> Document:
-        """The event with its cursor for `GET /v1/events?after=`: its position, or its id while it has none yet."""
+        """Serializes an event, with the cursor from which `GET /v1/events?after=` continues behind it.
+
+        The cursor has the event's position and the reader's `since`. If the event has no position yet, it has the ID.
+        """
         place = event.event_id if event.position is None else Place(event.position, since)
         return event_document(event, feed_cursor(self.principal, place))
 

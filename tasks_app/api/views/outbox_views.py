@@ -6,6 +6,10 @@ batches. The response marks a cancel as `pending` if the relay must send it agai
 - DEFERRED: the relay has said (`defer`) that more cancels will follow, and this task's end would let other tasks start.
   Those might be tasks that are about to be canceled.
 - UNFINISHED: the time ran out, as it can for a task with many descendants.
+
+A relay may send an entry again weeks later, so Orbit keeps the record of its idempotency key even after the task is
+deleted. The relay *releases* the keys of the entries that it has finished sending. Orbit answers with those whose
+succeeded tasks are gone, and the relay can then delete their entries.
 """
 
 from typing import Final
@@ -66,6 +70,7 @@ class OutboxCancel(Endpoint):
 
 
 def _request(task: Fields) -> CancelRequest:
+    """Parses one cancel. Its scope defaults to the task alone, but a cancel with `defer` must name one."""
     scope, defer = task.string("scope"), bool(task.boolean("defer"))
     needs_valid_scope = scope is not None or defer
     if needs_valid_scope and scope not in SCOPES:
@@ -91,6 +96,5 @@ class OutboxRelease(Endpoint):
         keys = map(read_string, self.fields().required_elements("keys", at_most=KEYS_MAX))
         # Stored keys are ASCII, so no other key can match. MySQL would also refuse to compare one with the column.
         ascii_keys = [key for key in keys if key.isascii()]
-        # This returns the keys whose succeeded tasks have been deleted, so that the relay can delete their entries.
         released = generated_keys.release(self.principal, ascii_keys)
         return self.respond(released._asdict())

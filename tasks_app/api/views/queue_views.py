@@ -1,4 +1,7 @@
-"""Views of `/v1/queues`."""
+"""Views of `/v1/queues`: queues, their pauses, holds and statistics, and the settings of their fairness keys.
+
+The first argument of `respond_with_page` identifies a list, so that its cursors are valid for no other.
+"""
 
 from typing import Any, Final
 
@@ -194,7 +197,9 @@ class QueueKeys(Endpoint):
         given = _settings(fields)
         defaults = KeySettings()._asdict()  # Each omitted setting is reset to this value.
         if given:
-            del defaults["paused"]  # Changing another setting must not resume a paused key.
+            # Changing another setting must not resume a paused key. A request without any setting resets everything,
+            # including the pause.
+            del defaults["paused"]
         return self._change(queue_id, fields.required_string("key"), defaults | given)
 
     @operation(

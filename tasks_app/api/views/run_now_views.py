@@ -1,4 +1,8 @@
-"""Views that make delayed and retrying tasks due."""
+"""Views that make delayed and retrying tasks due.
+
+A request by filter handles one page of tasks, and returns a cursor for the next. A task that was made due may fail
+again before the last page. So all pages use one time, `as_of`, and leave out the tasks that have failed since.
+"""
 
 from dataclasses import astuple
 
@@ -62,7 +66,7 @@ class TasksRunNow(Endpoint):
         as_of, after = _as_of(fields), None
         cursor = fields.string("cursor")
         if cursor is not None:
-            # Use the first request's `as_of`, so that tasks which have failed since then keep their backoff.
+            # The cursor has the first request's `as_of`, which replaces the one in this request.
             as_of, after = unsign_cursor(cursor, binding)
         revisions_by_id, position = run_now.select_page(self.principal, criteria, as_of=as_of, after=after)
         made_due = 0
@@ -83,7 +87,7 @@ class TasksRunNow(Endpoint):
 
         `tag` is added only if it is set, so that servers of releases without tags build the same list.
         """
-        *filters, tag = astuple(criteria)
+        *filters, tag = astuple(criteria)  # `tag` is the last field of `Criteria`.
         return ["run-now", self.principal.namespace_id, *filters, is_dry_run, *tag_binding(tag)]
 
 

@@ -75,7 +75,8 @@ class MySQLUpkeep(Upkeep):
                 for _ in lock_tries(waiting):  # raises MigrationLockTimeout when the time is up
                     cursor.execute("START TRANSACTION")
                     try:
-                        # Inserting waits for the holder just as locking does; the row itself need never be committed.
+                        # The lock is on the row with the ID 1. If another process has inserted that row, this INSERT
+                        # waits for it as a lock would. So the row need never be committed.
                         cursor.execute(f"INSERT IGNORE INTO {TABLE} (id) VALUES (1)")
                         cursor.execute(f"SELECT id FROM {TABLE} WHERE id = 1 FOR UPDATE")
                         break

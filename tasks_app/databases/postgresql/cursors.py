@@ -86,6 +86,7 @@ class CursorWrapper:
 
     def fetchall(self) -> list[tuple[Any, ...]]:
         """Returns the remaining rows. As on the other engines, a statement without a result has none."""
+        # Each driver has its own attribute that is None after a statement without a result.
         has_result = self.cursor.description is not None if IS_PSYCOPG2 else self.cursor.rownumber is not None
         return self.cursor.fetchall() if has_result else []
 

@@ -29,7 +29,7 @@ _HINT_CONDITIONS: Final = {
 # `WHERE task_id = … AND state = 'READY'` would imply that clause, and the planner might then read the whole index to
 # find the one row.
 CONDITIONS: Final = {
-    **_HINT_CONDITIONS,
+    **_HINT_CONDITIONS,  # The next three entries replace those of the same name, and extend their conditions.
     # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
     "task_to_claim": (
         f"{_HINT_CONDITIONS['task_to_claim']} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')"

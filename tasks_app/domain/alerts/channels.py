@@ -50,6 +50,8 @@ class Channel:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
+    """The right to send one alert about these problems. The sender passes `claim_id` to `confirm`."""
+
     claim_id: str
     problems: Sequence[Problem]
 
@@ -112,6 +114,7 @@ def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
     """
     sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
     for index, problem in enumerate(due):
+        # A problem without a record gets the defaults of `_Sent`, whose time is 0.
         claimed_at = _Sent(*claimed.get(problem.key, ())).at
         confirmed_at = _Sent(*sent.get(problem.key, ())).at
         if claimed_at > confirmed_at:

@@ -3,8 +3,9 @@
 Each step lists the searches that are worth making, one for each namespace and kind of problem. It looks for incidents
 every time, and for the *backlog* of dead letters and stalled queues only once a minute.
 
-It then sends what is due to each destination. Every server runs this job, so an alert is first reserved with
-`channels.claim`. Unless `channels.confirm` follows, the alert is retried later.
+It then sends what is due to each destination. Every server runs this job, so the servers coordinate through a
+*channel*: a row for one kind of problem, one namespace and one destination. `channels.claim` gives one server the right
+to send an alert. Unless `channels.confirm` follows, the alert is retried later.
 """
 
 import math
@@ -37,6 +38,8 @@ class _Search(NamedTuple):
 
 
 class Alerts:
+    """The job. A server calls `step` periodically."""
+
     def __init__(self) -> None:
         self._backlog_checked_at = -math.inf
 
@@ -57,7 +60,8 @@ class Alerts:
 def next_alert_sql(tx: Tx) -> str:
     """Returns the query with which an idle server decides whether it can skip this job.
 
-    It gives 0 if a step may have something to log or send, and otherwise NULL.
+    It gives 0 if a step may have something to do, and otherwise NULL. With a destination, the job always runs. Without
+    one, it only logs incidents, and so runs only if some task is UNKNOWN.
     """
     if destinations.configured():
         return "SELECT 0"

@@ -3,8 +3,11 @@
 The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
 `ref(name)` refers to a schema by its name in this package.
 
-A "Request" acts on one task, a "Selection" on many, and a "Result" answers a selection. A *flow* is a task that only
-coordinates its children, such as a chain or a group.
+A "Request" acts on one task, a "Selection" on many, and a "Result" answers a selection. A request's `revision` is the
+one that the caller last read, and the request is refused if the task has changed since.
+
+A *flow* is a task that only coordinates its children, such as a chain or a group. An *open step* is a step of a task
+that has begun and has no recorded outcome.
 """
 
 from collections.abc import Mapping
@@ -70,6 +73,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         dry_run=described(BOOLEAN, "Whether to only count the tasks, in `matched`."),
         cursor=described(STRING, "The `next_cursor` of the previous response."),
     ),
+    # A cancel can cause `on_failure` and `on_settled` tasks. Repeating the cancel spares them, and they are `skipped`.
     "CancelResult": response_object(
         matched=described(COUNT, "The matching tasks that this request handled."),
         canceled=COUNT,
@@ -82,6 +86,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         created_to=ref("Instant"),
         next_cursor=nullable(STRING),
     ),
+    # "Run now" makes a delayed or retrying task due at once.
     "RunNowRequest": request_object(["revision"], revision=ref("Revision"), reason=REASON),
     "RunNowSelection": request_object(
         queue_id=ref("Id"),
@@ -101,6 +106,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         as_of=ref("Instant"),
         next_cursor=nullable(STRING),
     ),
+    # A relay delivers the cancels that have waited in a project's outbox. The `scope` TASK cancels one task, and TREE
+    # its descendants too. TAGGED is like TREE, but cancels the descendants even if the task itself is UNKNOWN. With
+    # `defer`, a task whose end would let others start is not canceled yet, because those may be in a later request.
     "OutboxCancels": request_object(
         ["tasks"],
         tasks={
@@ -126,6 +134,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "description": f"Any JSON value of at most {limits.SIGNAL_PAYLOAD_BYTES_MAX} bytes. Defaults to null."
         },
     ),
+    # This decides the outcome of an UNKNOWN task. RETRY runs the task again. CONTINUE records its open step as
+    # completed, and lets the task go on from there.
     "ReconcileRequest": request_object(
         ["revision", "decision", "reason"],
         revision=ref("Revision"),
@@ -143,6 +153,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "The open step that completed. Required with CONTINUE and not allowed otherwise.",
         ),
     ),
+    # An *incident* is a group of UNKNOWN tasks with one `cause`, such as the loss of a worker.
     "UnknownTask": response_object(
         task_id=ref("Id"),
         revision=ref("Revision"),

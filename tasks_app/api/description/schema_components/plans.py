@@ -1,6 +1,11 @@
 """Schemas of plans, their versions and their firings.
 
-A *plan* is a recurring schedule. A *firing* records what happened at one of its fire times.
+A *plan* is a recurring schedule. Its definition has numbered versions, of which one is active. A *firing* records what
+happened at one of its fire times.
+
+A program can declare plans in its code, and is then their *source*. Each of its workers periodically sends the whole
+*set* of declared plans and tasks, and that *sync* makes the stored plans equal to the set. During a deploy, the newest
+set of a running worker wins. A plan that its source no longer declares is *removed*.
 
 The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
 `ref(name)` refers to a schema by its name in this package.
@@ -68,6 +73,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         task=request_object(TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
+    # This deletes a plan by name. A plan called `HANDLER:…` gets a new name when its task is renamed.
     "PlanName": request_object(
         ["name"],
         name=ref("Name"),
@@ -106,7 +112,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     ),
     "PlanVersionRequest": request_object(["definition"], definition=ref("PlanDefinition")),
     "PlanActivation": request_object(["version", "revision"], version=POSITIVE, revision=ref("Revision")),
-    "PlanNote": request_object(note=REASON),
+    "PlanNote": request_object(note=REASON),  # the body of a pause or a resume
     "Plan": response_object(
         ["blocked", "contents_hidden", "source", "removed", "deleted_at"],
         plan_id=ref("Id"),
@@ -128,7 +134,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "description": "Empty while the plan is paused or removed.",
         },
         last_fired_at=nullable(ref("Instant")),
-        missed=COUNT,
+        missed=COUNT,  # the late fire times that the misfire rule has dropped
         created_at=ref("Instant"),
         deleted_at=described(ref("Instant"), "Present if the plan was deleted."),
         blocked={

@@ -42,7 +42,7 @@ _QUEUE_SETTINGS: Final[Mapping[str, Schema]] = {
     "key_start_rate": described(nullable(ref("StartRate")), "The start rate of each fairness key."),
     "weight": integer(limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX),
     "default_priority": nullable(PRIORITY),
-    "retry_priority": one_of(RetryPriority.values),
+    "retry_priority": one_of(RetryPriority.values),  # whether each retry lowers the task's priority
 }
 
 _KEY_SETTINGS: Final[Mapping[str, Schema]] = {
@@ -95,6 +95,7 @@ STATISTICS: Final[Mapping[str, Schema]] = {
             "A state is missing only if the request's `state` leaves it out.",
         ),
         backing_off=described(INTEGER, "The number of SCHEDULED tasks that are waiting for a retry."),
+        # The backlog is the due tasks that have not been claimed.
         backlog_by_priority={"type": "object", "additionalProperties": INTEGER},
         oldest_waiting_ms_by_priority={"type": "object", "additionalProperties": INTEGER},
         starving_priorities=described(
@@ -104,6 +105,7 @@ STATISTICS: Final[Mapping[str, Schema]] = {
         ),
         running=INTEGER,
         reserved=INTEGER,
+        # How many starts the queue's start rate allows now, and when it allows the next. Null without a start rate.
         start_budget=nullable(response_object(left=INTEGER, next_at=ref("Instant"))),
         head_waiting=nullable(
             described(response_object(task_id=ref("Id"), **WAITING), "Why the first due task has not been claimed.")

@@ -1,5 +1,10 @@
 """Schemas of tasks, batches, replays and a task's history.
 
+A *replay* is a new task that repeats one that has failed, expired or been canceled. A *receipt* confirms that a
+submitted task is committed. The header `Orbit-Enqueued` says when a batch's tasks entered an outbox, so that their
+delays count from then. A namespace's priority policy is STRICT, where the highest priority always runs first, or AGED,
+where priority only gives a head start.
+
 The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
 `ref(name)` refers to a schema by its name in this package.
 """
@@ -98,7 +103,9 @@ TASK_REQUEST: Final[Mapping[str, Schema]] = {
         "With `halt`, the default, this task's failure stops its sequence until the task is replayed or dismissed.",
     ),
     "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
-    "parent_fencing_token": STRING,
+    "parent_fencing_token": STRING,  # that of the parent's running attempt
+    # A recovery from a backup gives a very high fencing token to each task that may have run since the backup. What
+    # such a task submits may have run too, and `restore_token` passes the mark on.
     "restore_token": described(
         {"type": "string", "pattern": "^[1-9][0-9]{15}$"},
         "The fencing token of the submitting task, if a restore has raised it. The new task may then have run before.",
@@ -118,7 +125,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "revision": ref("Revision"),
     "attempts": COUNT,
     "max_attempts": POSITIVE,
-    "losses": POSITIVE,
+    "losses": POSITIVE,  # the number of attempts whose lease expired
     "available_at": ref("Instant"),
     "deadline_at": ref("Instant"),
     "attempt_timeout_ms": INTEGER,
@@ -144,7 +151,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     ),
     "plan_id": ref("Id"),
     "parent_task_id": ref("Id"),
-    "yields": POSITIVE,
+    "yields": POSITIVE,  # how often the task has given up a reservation for a more urgent one
     "retry": ref("Retry"),
     "waiting": ref("Waiting"),
     "progress": described(
@@ -195,7 +202,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         queue_id=ref("Id"),
         revision=ref("Revision"),
         created_at=ref("Instant"),
-        deduplicated=BOOLEAN,
+        deduplicated=BOOLEAN,  # True if the task existed already, so that the request created none.
     ),
     "Accepted": response_object(
         ["idempotency_key"],
@@ -260,7 +267,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         items=array_of(response_object(["receipt", "error"], **_BATCH_ITEM, source_task_id=ref("Id"))),
         summary=_BATCH_SUMMARY,
     ),
+    # Dismissing a FAILED task removes it from the dead letters without replaying it.
     "DismissRequest": request_object(["revision", "reason"], revision=ref("Revision"), reason=REASON),
+    # A step is a part of a task whose result is recorded. It is OPEN if it has begun and has no outcome yet.
     "Step": response_object(
         ["result", "begun_at", "done_at", "decided_by"],
         name=ref("Name"),

@@ -22,9 +22,9 @@ def load_worker_target(spec: str) -> App | Worker:
     module = _import(module_name)
     names = [attribute] if attribute else ["app", "worker"]
     for name in names:
-        found = _attribute(module, name)
-        if isinstance(found, App | Worker):
-            return found
+        target = _attribute(module, name)
+        if isinstance(target, App | Worker):
+            return target
     raise BadParameter(f"{spec}: no App or Worker found (looked for {' and '.join(names)})")
 
 
@@ -34,16 +34,16 @@ def load_task(spec: str) -> AppTask[Any, Any]:
     if not module_name or not attribute:
         raise BadParameter(f"{spec}: expected module.task")
     module = _import(module_name)
-    found = _attribute(module, attribute)
-    if found is None:
+    target = _attribute(module, attribute)
+    if target is None:
         tasks = sorted(name for name, value in vars(module).items() if isinstance(value, AppTask))
-        known = f"; its tasks: {', '.join(tasks)}" if tasks else ""
-        raise BadParameter(f"there is no {attribute!r} in {module_name}{known}")
-    if hasattr(found, "enqueue"):
+        task_list = f"; its tasks: {', '.join(tasks)}" if tasks else ""
+        raise BadParameter(f"there is no {attribute!r} in {module_name}{task_list}")
+    if hasattr(target, "enqueue"):
         raise BadParameter(f"{spec} is a Django task, not an App task: call its enqueue() in `manage.py shell`")
-    if not isinstance(found, AppTask):
+    if not isinstance(target, AppTask):
         raise BadParameter(f"{spec} is not a task: decorate the function with @app.task(…)")
-    return found
+    return target
 
 
 def _import(name: str) -> Any:
@@ -76,4 +76,4 @@ def _import(name: str) -> Any:
 
 def _attribute(module: Any, path: str) -> Any:
     """Follow a dotted path of attributes, and return None if one is missing."""
-    return reduce(lambda found, name: getattr(found, name, None), path.split("."), module)
+    return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), module)

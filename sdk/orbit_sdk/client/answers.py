@@ -39,13 +39,13 @@ def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
     return {name: task_id if value == reference else value for name, value in requested.items()}
 
 
-def _checked(found: T, what: str, requested: dict[str, Any]) -> T:
-    """Return `found` if its attributes have the requested values. `what` names it in the error."""
+def _checked(model: T, what: str, requested: dict[str, Any]) -> T:
+    """Return `model` if its attributes have the requested values. `what` names it in the error."""
     for name, value in requested.items():
-        if getattr(found, name) != value:
-            reason = f"the {name} of the {what} is {getattr(found, name)}, but {value} was requested"
+        if getattr(model, name) != value:
+            reason = f"the {name} of the {what} is {getattr(model, name)}, but {value} was requested"
             raise UnverifiableResponse(reason)
-    return found
+    return model
 
 
 def any_object(answer: Answer) -> None:
@@ -121,7 +121,7 @@ def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
     call = events(after, limit=None, wait_ms=None if after == "now" else wait_ms)
 
     def verify(answer: Answer) -> Page[Event]:
-        found = call.verify(answer)
-        return Page(found.items, feed(found.next_cursor, wait_ms))
+        event_page = call.verify(answer)
+        return Page(event_page.items, feed(event_page.next_cursor, wait_ms))
 
     return Call(call.request, verify)

@@ -122,19 +122,19 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
 
     async def _items(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
         while call is not None:
-            found = await self.call(call)
-            for item in found.items:
+            page = await self.call(call)
+            for item in page.items:
                 yield item
-            call = found.next_call
+            call = page.next_call
 
     async def _items_through_outages(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
         """Yield the items of all pages, and retry each page while the server does not answer."""
         was_closed = self._close_detector()
         while call is not None:
-            found = await self._drive(until_answered(call, was_closed))
-            for item in found.items:
+            page = await self._drive(until_answered(call, was_closed))
+            for item in page.items:
                 yield item
-            call = found.next_call
+            call = page.next_call
 
     async def _pushed_items(self, subscription: Subscription) -> AsyncIterator[Pushed]:
         """Yield what the server pushes for a subscription, and reconnect when the connection ends."""

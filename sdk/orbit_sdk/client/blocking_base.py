@@ -87,17 +87,17 @@ class BlockingBase(BaseClient[Transport]):
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
         """Yield the items of a list, fetching each page when it is needed."""
         while call is not None:
-            found = self.call(call)
-            yield from found.items
-            call = found.next_call
+            page = self.call(call)
+            yield from page.items
+            call = page.next_call
 
     def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
         """Like `_items`, but retry each page while the server does not answer."""
         was_closed = self._close_detector()
         while call is not None:
-            found = self._drive(until_answered(call, was_closed))
-            yield from found.items
-            call = found.next_call
+            page = self._drive(until_answered(call, was_closed))
+            yield from page.items
+            call = page.next_call
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:
         """Yield what the server pushes for a subscription, and reconnect when the connection ends."""

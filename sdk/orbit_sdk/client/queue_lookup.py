@@ -52,11 +52,11 @@ def fetch_queue_names(
     while call is not None:
         try:
             script = _once(call) if retries is None else until_known(call, retries.seconds_left)
-            found: Page[Queue] = yield from script
+            queue_page: Page[Queue] = yield from script
         except PermissionDenied as denied:
             raise client.credentials.lookup_denied(unknown.queue, place=unknown.field) from denied
-        client.credentials = client.credentials.with_queues({queue.name: queue.queue_id for queue in found.items})
-        call = found.next_call
+        client.credentials = client.credentials.with_queues({queue.name: queue.queue_id for queue in queue_page.items})
+        call = queue_page.next_call
 
 
 def after_lookup(function: Callable[[], T]) -> T:

@@ -25,10 +25,10 @@ def with_queue_lookup(credentials: Credentials, *, timeout: float = DEFAULT_TIME
 
     def lookup(name: str) -> dict[str, str]:
         with OrbitClient.from_credentials(credentials.read_again(), timeout=timeout) as client:
-            found = _visible_queues(client)
-        if found is None:
+            ids_by_name = _visible_queues(client)
+        if ids_by_name is None:
             raise LookupDenied(name)
-        return found
+        return ids_by_name
 
     return replace(credentials, queues=QueueNames(credentials.queues, lookup))
 
@@ -39,17 +39,17 @@ def make_missing_queues(client: OrbitClient) -> None:
     def lookup(name: str) -> dict[str, str]:
         visible = _visible_queues(client)
         may_list = visible is not None
-        found = visible or {}
-        if name not in found:
+        ids_by_name = visible or {}
+        if name not in ids_by_name:
             try:
-                found[name] = client.create_queue(name).queue_id
+                ids_by_name[name] = client.create_queue(name).queue_id
             except AlreadyExists as exists:  # It is not visible to this credential, or was just created.
-                found[name] = str(exists.detail("queue_id"))
+                ids_by_name[name] = str(exists.detail("queue_id"))
             except PermissionDenied:
                 # If the credential may list the queues, the name is simply unknown. Otherwise, it may well exist.
                 if not may_list:
                     raise LookupDenied(name) from None
-        return found
+        return ids_by_name
 
     client.credentials = replace(client.credentials, queues=QueueNames(client.credentials.queues, lookup))
 
@@ -72,11 +72,11 @@ def look_up_again(client: OrbitClient, name: str) -> bool:
     A queue that is created again under the same name gets its old ID. After `make_missing_queues(client)`, the lookup
     creates the queue again if the credential may do so.
     """
-    known = client.credentials.queues
-    if not isinstance(known, QueueNames) or name not in known:
+    cached_ids = client.credentials.queues
+    if not isinstance(cached_ids, QueueNames) or name not in cached_ids:
         return False
     try:
-        return known.lookup(name).get(name) == known[name]
+        return cached_ids.lookup(name).get(name) == cached_ids[name]
     except LookupDenied:
         return False
 

@@ -120,8 +120,8 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
         try:
             task: Task = yield call
         except OrbitError as error:
-            left = OUTAGE_SECONDS_MAX if timeout is None else deadline - time.monotonic()
-            backoff = backoff or RetryBackoff(left)
+            retry_seconds = OUTAGE_SECONDS_MAX if timeout is None else deadline - time.monotonic()
+            backoff = backoff or RetryBackoff(retry_seconds)
             yield backoff.delay_after(error)
             continue
         backoff = None

@@ -86,11 +86,11 @@ class RestartRetries:
     def _record_failure(self) -> _Outage:
         """Extend the server's current outage, or begin a new one, and return it."""
         now = time.monotonic()
-        known = _outages.get(self._url)
-        if known is None or now - known.seen_at >= FORGET_SECONDS:
+        last_outage = _outages.get(self._url)
+        if last_outage is None or now - last_outage.seen_at >= FORGET_SECONDS:
             outage = _Outage(began_at=now - self._seconds_spent(), seen_at=now)
         else:
-            outage = known._replace(seen_at=now)
+            outage = last_outage._replace(seen_at=now)
         _outages[self._url] = outage
         return outage
 

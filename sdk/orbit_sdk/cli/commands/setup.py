@@ -99,10 +99,10 @@ def _credentials(credentials: Credentials) -> Finding:
     if credentials.path is None:
         return Finding("credentials", f"{TOKEN_VARIABLE} (queues by id only)")
     mode = os.stat(credentials.path).st_mode & 0o777
-    found = f"{credentials.path}, {len(credentials.queues)} queues by name"
+    summary = f"{credentials.path}, {len(credentials.queues)} queues by name"
     if mode & 0o077 and sys.platform != "win32":
-        return Finding("credentials", f"{found}, mode {mode:04o}", f"chmod 600 {credentials.path}")
-    return Finding("credentials", found)
+        return Finding("credentials", f"{summary}, mode {mode:04o}", f"chmod 600 {credentials.path}")
+    return Finding("credentials", summary)
 
 
 def _node(credentials: Credentials) -> Iterator[Finding]:
@@ -142,10 +142,10 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
 def _clock(date_header: str) -> Finding:
     """Compare this machine's clock with the time in the server's response."""
     skew = abs((datetime.now(UTC) - parsedate_to_datetime(date_header)).total_seconds())
-    found = f"{skew:.0f} s from the node's"
+    difference = f"{skew:.0f} s from the node's"
     if skew > SKEW_SECONDS_MAX:
-        return Finding("clock", found, "synchronize this machine's clock with NTP, or deadlines will appear wrong")
-    return Finding("clock", found)
+        return Finding("clock", difference, "synchronize this machine's clock with NTP, or deadlines will appear wrong")
+    return Finding("clock", difference)
 
 
 def _workers(credentials: Credentials) -> Iterator[Finding]:

@@ -123,9 +123,9 @@ def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
     accepted = session.client.submit_task(key, task)
     # With both --wait and --json, the finished task must be the only JSON document in the output.
     if wait is None or not session.json:
-        used = "the key" if task.unique_key is None else "the key or the unique key"
-        again = f" (deduplicated: {used} was already used for this task)" if accepted.deduplicated else ""
-        session.show(f"accepted {accepted.task_id}{again}")
+        repeated_key = "the key" if task.unique_key is None else "the key or the unique key"
+        note = f" (deduplicated: {repeated_key} was already used for this task)" if accepted.deduplicated else ""
+        session.show(f"accepted {accepted.task_id}{note}")
     if wait is not None:
         wait_and_exit(accepted.task_id, wait)
 

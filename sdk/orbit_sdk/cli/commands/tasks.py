@@ -66,8 +66,8 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
     `task` must come from the client's last response. `with_history` makes further requests, to explain why the task is
     UNKNOWN or canceled.
     """
-    as_sent = session.last_data["task"]  # the same task as JSON, in which numbers keep their full precision
-    error = as_sent.get("error") or {}
+    task_json = session.last_data["task"]  # the same task as JSON, in which numbers keep their full precision
+    error = task_json.get("error") or {}
     cause = error.get("cause") or {}
     explain_unknown = with_history and task.state is TaskState.UNKNOWN
     step = task_history.open_step(task) if explain_unknown else None
@@ -80,7 +80,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "state": task.state,
         "revision": task.revision,
         "attempts": f"{task.attempts} of {task.max_attempts}",
-        "progress": _progress(as_sent.get("progress")),
+        "progress": _progress(task_json.get("progress")),
         "created": task.created_at,
         "available": task.available_at if task.available_at < NEVER else _end_of_wait(task.waiting),
         "deadline": task.deadline_at,
@@ -106,8 +106,8 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "cause details": _details(cause),
         "open step": step,
         "if it happened": step and task_history.continue_command(task, step),
-        "payload": _payload_text(task, as_sent.get("payload")),
-        "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
+        "payload": _payload_text(task, task_json.get("payload")),
+        "result": encode_text(task_json.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
     return "\n".join(f"{name + ':':<18}{cell_text(value)}" for name, value in lines.items() if value is not None)
 
@@ -141,8 +141,8 @@ def _end_of_wait(waiting: Waiting | None) -> str | None:
 
 def _wait_reason(waiting: Waiting) -> str:
     """The reason, and what is known about it: `BEHIND_OTHERS (ahead 7, more false)`."""
-    known = waiting.detail.items() if isinstance(waiting.detail, dict) else ()
-    words = ", ".join(f"{name} {value if isinstance(value, str) else encode_text(value)}" for name, value in known)
+    details = waiting.detail.items() if isinstance(waiting.detail, dict) else ()
+    words = ", ".join(f"{name} {value if isinstance(value, str) else encode_text(value)}" for name, value in details)
     return f"{waiting.reason} ({words})" if words else waiting.reason
 
 
@@ -236,25 +236,25 @@ app.command("run-all-now")(run_all_now)
 @app.command()
 def events(task_id: TaskId) -> None:
     """List a task's events."""
-    found = list(session.client.task_events(task_id, page_size=_PAGE_SIZE))
+    task_events = list(session.client.task_events(task_id, page_size=_PAGE_SIZE))
     rows = []
-    for event in found:
+    for event in task_events:
         data_text = encode_text(event.data) if event.data else ""
         rows.append((event.created_at, event.type, event.state, event.revision, data_text))
     # By default --json prints the last response, which is incomplete if there were several pages.
-    all_pages = {"items": [event.raw for event in found]} if len(found) > _PAGE_SIZE else None
+    all_pages = {"items": [event.raw for event in task_events]} if len(task_events) > _PAGE_SIZE else None
     session.show_table(("when", "event", "state", "revision", "data"), rows, data=all_pages)
 
 
 @app.command()
 def attempts(task_id: TaskId) -> None:
     """List the attempts of a task, with the error that each one reported."""
-    found = list(session.client.task_attempts(task_id, page_size=_PAGE_SIZE))
+    task_attempts = list(session.client.task_attempts(task_id, page_size=_PAGE_SIZE))
     # By default --json prints the last response, which is incomplete if there were several pages.
-    all_pages = {"items": [attempt.raw for attempt in found]} if len(found) > _PAGE_SIZE else None
+    all_pages = {"items": [attempt.raw for attempt in task_attempts]} if len(task_attempts) > _PAGE_SIZE else None
     # `timeouts` maps the number of each attempt that timed out to a description of the timeout.
-    timeouts = {} if session.json else task_history.timed_out(task_id, found)
-    rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in found]
+    timeouts = {} if session.json else task_history.timed_out(task_id, task_attempts)
+    rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in task_attempts]
     session.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)
 
 
@@ -298,8 +298,8 @@ def tree(task_id: TaskId) -> None:
 @app.command()
 def steps(task_id: TaskId) -> None:
     """List a task's recorded steps, in order."""
-    found = session.client.task_steps(task_id)
-    rows = [(step.name, step.state, step.done_at or step.begun_at, encode_text(step.result)) for step in found]
+    task_steps = session.client.task_steps(task_id)
+    rows = [(step.name, step.state, step.done_at or step.begun_at, encode_text(step.result)) for step in task_steps]
     session.show_table(("step", "state", "when", "result"), rows)
 
 

@@ -117,8 +117,8 @@ def _select(
     """Return the tasks to resolve, and those that are left out. Without `task_ids`, consider all of `matching`."""
     by_id = {task.task_id: task for task in matching}
     selected, left_out = [], []
-    wanted_ids = task_ids or list(by_id)
-    for task_id in dict.fromkeys(map(normalized_id, wanted_ids)):  # in order, and without duplicates
+    candidate_ids = task_ids or list(by_id)
+    for task_id in dict.fromkeys(map(normalized_id, candidate_ids)):  # in order, and without duplicates
         if (task := by_id.get(task_id)) is None:
             left_out.append(SkippedTask(task_id, "NOT_FOUND", "no matching UNKNOWN task has this ID"))
         elif task.needs_operator or include_automatic:
@@ -134,11 +134,11 @@ def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
     if not session.json:
         _show_groups(tasks)
     # The server skips a task with an open step if the decision is SUCCEEDED.
-    resolvable = sum(decision != Decision.SUCCEEDED or not task.has_open_step for task in tasks)
-    count = "1 task" if resolvable == 1 else f"{resolvable} tasks"
+    resolvable_count = sum(decision != Decision.SUCCEEDED or not task.has_open_step for task in tasks)
+    count = "1 task" if resolvable_count == 1 else f"{resolvable_count} tasks"
     if decision != Decision.SUCCEEDED:
-        canceled = ", or possibly if its cancellation was requested" if decision == Decision.RETRY else ""
-        session.warn(f"a task is skipped if its worker has since reported success{canceled}")
+        retry_caveat = ", or possibly if its cancellation was requested" if decision == Decision.RETRY else ""
+        session.warn(f"a task is skipped if its worker has since reported success{retry_caveat}")
     if not confirm(f"Resolve {count} as {decision}?", err=True):
         session.warn("nothing was resolved")
         raise Exit(ExitCode.REFUSED)

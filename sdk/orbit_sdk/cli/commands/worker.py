@@ -78,11 +78,11 @@ def worker(
 
     if session.json:
         use_json_output()
-    loaded = load_worker_target(target)
+    app_or_worker = load_worker_target(target)
     set_up_logging(as_json=session.json)
-    app = loaded if isinstance(loaded, App) else None
-    if isinstance(loaded, App):
-        task_worker = loaded.worker(
+    app = app_or_worker if isinstance(app_or_worker, App) else None
+    if isinstance(app_or_worker, App):
+        task_worker = app_or_worker.worker(
             queues=list(dict.fromkeys(queue)) if queue else None,
             concurrency=concurrency,
             prefetch=prefetch,
@@ -92,7 +92,7 @@ def worker(
     elif queue or concurrency or prefetch or normal_reserved_slots or name:
         raise BadParameter(f"{target} is a Worker: set its options where it is created")
     else:
-        task_worker = loaded
+        task_worker = app_or_worker
 
     unfinished = 0  # the number of attempts that the drain has left unfinished
     if supervised is not None:

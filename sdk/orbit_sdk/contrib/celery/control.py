@@ -110,10 +110,10 @@ def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
         stamps = _stamps_in(arguments.get("headers"))
         terminated_ids = revocations.revoke_stamps(app, stamps, signal_number)
         return f"headers {stamps} {'revoked' if terminated_ids else 'flagged as revoked, but not terminated'}"
-    given = arguments["task_id"]
-    if not isinstance(given, list | tuple | set):
-        given = [given]
-    ids = [str(celery_id) for celery_id in given if celery_id is not None]
+    id_or_ids = arguments["task_id"]
+    if not isinstance(id_or_ids, list | tuple | set):
+        id_or_ids = [id_or_ids]
+    ids = [str(celery_id) for celery_id in id_or_ids if celery_id is not None]
     revocations.revoke(app, ids, signal_number)
     return f"tasks {ids} flagged as revoked"
 
@@ -131,7 +131,7 @@ def _stamps_in(headers: object) -> Mapping[str, Any]:
     return stamps
 
 
-def _signal_number(given: str | int) -> int:
+def _signal_number(name_or_number: str | int) -> int:
     """Return the number of a signal that `revoke()` supports. Raises Unsupported for any other.
 
     The number is for the worker's system. POSIX fixes those of SIGTERM and SIGKILL, but not that of SIGUSR1, so a
@@ -141,11 +141,11 @@ def _signal_number(given: str | int) -> int:
     if sys.platform != "win32":
         numbers["SIGUSR1"] = int(signal.SIGUSR1)
     for name, number in numbers.items():
-        if given in (number, name, name.removeprefix("SIG")):
+        if name_or_number in (number, name, name.removeprefix("SIG")):
             return number
     if sys.platform == "win32":
-        raise unsupported(f"revoke() with the signal {given} on Windows", "Use SIGTERM or SIGKILL")
-    raise unsupported(f"revoke() with the signal {given}", "Use SIGTERM, SIGKILL or SIGUSR1")
+        raise unsupported(f"revoke() with the signal {name_or_number} on Windows", "Use SIGTERM or SIGKILL")
+    raise unsupported(f"revoke() with the signal {name_or_number}", "Use SIGTERM, SIGKILL or SIGUSR1")
 
 
 def _refuse(command: str) -> NoReturn:

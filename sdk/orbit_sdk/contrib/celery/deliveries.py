@@ -153,10 +153,10 @@ def abandon(delivery: Delivery) -> bool:
 
 def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
     """Update the row as `_update_row` does, and the object too if that succeeds."""
-    is_taken = _update_row(step, delivery, fields)
-    if is_taken:
+    is_updated = _update_row(step, delivery, fields)
+    if is_updated:
         vars(delivery).update(fields)
-    return is_taken
+    return is_updated
 
 
 def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:

@@ -66,14 +66,14 @@ class Call:
 
 def nodes() -> list[Node]:
     """Return the nodes of the workers that have recently recorded a heartbeat, ordered by the workers' names."""
-    found: dict[str, Node] = {}
+    node_by_name: dict[str, Node] = {}
     for worker in Worker.objects.filter(seen_at__gt=time.time() - SILENCE_SECONDS_MAX).order_by("name"):
         # On SQLite the heartbeats go to a file, so a recent row does not prove that the worker is alive.
         if heartbeat_file_of(worker.name).has_stopped(SILENCE_SECONDS_MAX):
             continue
         name = worker.name.rpartition(":")[0]
         description = json.loads(worker.description)
-        node = found.setdefault(name, Node(name))
+        node = node_by_name.setdefault(name, Node(name))
         node.workers.append(worker.name)
         node.queues.update(description["queues"])
         node.tasks.update(description["tasks"])
@@ -83,7 +83,7 @@ def nodes() -> list[Node]:
         started_at = description.get("started_at", worker.seen_at)
         node.uptime = max(node.uptime, round(time.time() - started_at))
         node.in_hooks.update(description.get("in_hooks", {}))
-    return list(found.values())
+    return list(node_by_name.values())
 
 
 def heartbeat_file_of(worker_name: str) -> HeartbeatFile:
@@ -154,8 +154,10 @@ def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]
     if isinstance(ids, str):
         ids = [ids]
     digests = [reference_of(str(celery_id)) for celery_id in ids]
-    found = calls((_waiting(node) | _running(node)).filter(id_digest__in=digests))
-    return {call.message.id: [_listed_as(call.delivery, node), _describe(call, node, arguments)] for call in found}
+    matching_calls = calls((_waiting(node) | _running(node)).filter(id_digest__in=digests))
+    return {
+        call.message.id: [_listed_as(call.delivery, node), _describe(call, node, arguments)] for call in matching_calls
+    }
 
 
 def _listed_as(delivery: Delivery, node: Node) -> str:
@@ -173,13 +175,13 @@ def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, An
     delivery, message = call.delivery, call.message
     is_running = _listed_as(delivery, node) == "active"
     started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))
-    received = message.as_kombu(celery_app().conf.accept_content)
+    kombu_message = message.as_kombu(celery_app().conf.accept_content)
     args, kwargs = message.headers.get("argsrepr"), message.headers.get("kwargsrepr")
     if call.is_sensitive:
         args, kwargs = ("()", "{}") if arguments.get("safe") else ([], {})
     elif not arguments.get("safe"):
         with suppress(ContentDisallowed, DecodeError):  # One unreadable message must not fail a health check.
-            args, kwargs = received.payload[:2]
+            args, kwargs = kombu_message.payload[:2]
     return {
         "id": message.id,
         "name": message.headers.get("shadow") or message.task_name,
@@ -189,7 +191,7 @@ def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, An
         "hostname": node.name,
         "time_start": started_at if is_running else None,
         "acknowledged": is_running,
-        "delivery_info": {**received.delivery_info, "priority": message.properties["priority"]},
+        "delivery_info": {**kombu_message.delivery_info, "priority": message.properties["priority"]},
         "worker_pid": pid if is_running else None,
     }
 
@@ -212,8 +214,8 @@ def _registered(node: Node, arguments: dict[str, Any]) -> list[str]:
 def _with_attributes(name: str, attributes: list[str]) -> str:
     task = find_task(celery_app(), name)
     values = {attribute: name if attribute == "name" else getattr(task, attribute, None) for attribute in attributes}
-    shown = " ".join(f"{attribute}={value}" for attribute, value in values.items() if value is not None)
-    return f"{name} [{shown}]" if shown else name
+    attribute_text = " ".join(f"{attribute}={value}" for attribute, value in values.items() if value is not None)
+    return f"{name} [{attribute_text}]" if attribute_text else name
 
 
 def _stats(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -227,11 +229,11 @@ def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
     Celery's own table would include all of Django's settings, and miss some of their secrets.
     """
     conf = celery_app().conf
-    shown: dict[str, object] = {}
+    masked_settings: dict[str, object] = {}
     for name in sorted({*DEFAULTS, "deprecated_settings"}):
         is_secret = HIDDEN_SETTINGS.search(name) or name.endswith("connection_string")
-        shown[name] = _MASK if is_secret else _masked(getattr(conf, name, None))
-    return shown
+        masked_settings[name] = _MASK if is_secret else _masked(getattr(conf, name, None))
+    return masked_settings
 
 
 def _masked(value: object) -> object:

@@ -40,8 +40,8 @@ class LogFile:
         if _package_log.propagate:
             handlers += logging.getLogger().handlers
         file_handlers = [handler for handler in handlers if isinstance(handler, logging.FileHandler)]
-        written = [os.path.realpath(handler.baseFilename) for handler in file_handlers]
-        if not self.path or self.path in written:
+        logged_paths = [os.path.realpath(handler.baseFilename) for handler in file_handlers]
+        if not self.path or self.path in logged_paths:
             return
         try:
             fallback = _Fallback(self.path, encoding="utf-8")

@@ -62,18 +62,18 @@ def is_sensitive(task: Task) -> bool:
     The invalid options of a later step in a canvas must not stop the task whose message carries that step.
     """
     # `values_of` lists the annotation "*", the task's definition and its own annotation. Later ones take precedence.
-    for given in reversed(internals.values_of(task, "orbit")):
-        if isinstance(given, Mapping) and "sensitive" in given:
-            return bool(given["sensitive"])
+    for orbit_options in reversed(internals.values_of(task, "orbit")):
+        if isinstance(orbit_options, Mapping) and "sensitive" in orbit_options:
+            return bool(orbit_options["sensitive"])
     return False
 
 
 def _merged(task: Task) -> dict[str, Any]:
     """Combine the `orbit` dictionaries of the task's definition and annotations. Raises ConfigError."""
     merged: dict[str, Any] = {}
-    for given in internals.values_of(task, "orbit"):
-        if not isinstance(given, Mapping):
-            raise ConfigError(f"must be a dictionary, not {given!r}")
-        merged.update(given)
+    for orbit_options in internals.values_of(task, "orbit"):
+        if not isinstance(orbit_options, Mapping):
+            raise ConfigError(f"must be a dictionary, not {orbit_options!r}")
+        merged.update(orbit_options)
     refuse_unknown(merged, NAMES)
     return merged

@@ -163,20 +163,20 @@ def configured_queues(app: Celery) -> list[Queue]:
 def declared_queues(app: Celery) -> set[str]:
     """Return the names of the queues in the settings and the tasks. Routing functions and calls can name others."""
     # A Broadcast queue is left out, because its name is random.
-    found = [
+    queues_or_names = [
         app.conf.task_default_queue,
         *(queue for queue in configured_queues(app) if not isinstance(queue, Broadcast)),
         *(getattr(task, "queue", None) for task in all_tasks(app).values()),
         *(route.get("queue") if isinstance(route, Mapping) else route for route in _static_routes(app)),
         *((entry.get("options") or {}).get("queue") for entry in app.conf.beat_schedule.values()),
     ]
-    return {str(getattr(queue, "name", queue)) for queue in found if queue}
+    return {str(getattr(queue, "name", queue)) for queue in queues_or_names if queue}
 
 
 def _static_routes(app: Celery) -> Iterator[object]:
     """Yield the routes that `task_routes` gives as data, and leave out routing functions."""
-    given = app.conf.task_routes
-    routers = given if isinstance(given, list | tuple) else [given]
+    setting = app.conf.task_routes
+    routers = setting if isinstance(setting, list | tuple) else [setting]
     for router in routers:
         if isinstance(router, Mapping | list | tuple):
             yield from dict(router).values()

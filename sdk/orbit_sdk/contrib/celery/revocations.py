@@ -94,8 +94,8 @@ def _mark_unsent(app: Celery, celery_ids: Collection[str]) -> None:
     No worker would store it before the step is sent.
     """
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
-    sent = Delivery.objects.filter(id_digest__in=by_digest).values_list("id_digest", flat=True)
-    for digest in by_digest.keys() - set(sent):
+    sent_digests = Delivery.objects.filter(id_digest__in=by_digest).values_list("id_digest", flat=True)
+    for digest in by_digest.keys() - set(sent_digests):
         _mark_if_pending(app, by_digest[digest])
 
 
@@ -127,8 +127,8 @@ def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[s
 def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
     """Return a digest for each value of each stamp. A `Revocation` stores it in place of the digest of an ID."""
     digests = set()
-    for header, given in stamps.items():
-        values = given if isinstance(given, list | tuple | set) else [given]
+    for header, value_or_values in stamps.items():
+        values = value_or_values if isinstance(value_or_values, list | tuple | set) else [value_or_values]
         for value in values:
             if value is not None:
                 digests.add(reference_of(kombu_json.dumps(["stamp", header, value], sort_keys=True)))
@@ -167,11 +167,11 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
     # Only a call with a unique key can join a task, and such a call always keeps its message in its delivery.
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
     # If a delivery does not know its task's ID yet, its outbox entry may.
-    sent = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
-    task_ids |= {reference: entry.task_id for reference, entry in sent.items()}
-    sharing = Delivery.objects.filter(task_id__in=set(task_ids.values()) - {""})
-    started = set(sharing.exclude(state=State.WAITING).values_list("task_id", flat=True))
-    return {reference for reference, task_id in task_ids.items() if task_id in started}
+    entry_by_reference = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
+    task_ids |= {reference: entry.task_id for reference, entry in entry_by_reference.items()}
+    with_these_tasks = Delivery.objects.filter(task_id__in=set(task_ids.values()) - {""})
+    started_task_ids = set(with_these_tasks.exclude(state=State.WAITING).values_list("task_id", flat=True))
+    return {reference for reference, task_id in task_ids.items() if task_id in started_task_ids}
 
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:

@@ -63,9 +63,9 @@ def masking_errors_of(message: Message) -> AbstractContextManager[None]:
     if message.secrecy != Secrecy.SENSITIVE:
         return nullcontext()
     body = _body_of(message)
-    carried = [[signature.get("args"), signature.get("kwargs")] for signature in signatures_in(body)]
+    signature_arguments = [[signature.get("args"), signature.get("kwargs")] for signature in signatures_in(body)]
     own_arguments = body[:2]
-    return masking_errors([own_arguments, carried], when=True)
+    return masking_errors([own_arguments, signature_arguments], when=True)
 
 
 @contextmanager

@@ -73,8 +73,8 @@ def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Deliv
         return None
     if not can_return and not update(Delivery, fields, where=where):  # The row has changed since it was read.
         return None
-    *stored, may_be_revoked = row
-    delivery = Delivery(*stored)
+    *column_values, may_be_revoked = row
+    delivery = Delivery(*column_values)
     vars(delivery).update(fields, may_be_revoked=bool(may_be_revoked))
     return delivery
 

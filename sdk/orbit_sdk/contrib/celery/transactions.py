@@ -93,7 +93,9 @@ def _is_uncommitted(result: ResultBase) -> bool:
     if has_test_case_block(open_blocks(connection)):
         waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=State.WAITING)
         return not result.app.conf.task_always_eager and waiting.exists()
-    return any(isinstance(mark, _Uncommitted) and mark.celery_id in ids for mark in commit_hooks(connection))
+    return any(
+        isinstance(callback, _Uncommitted) and callback.celery_id in ids for callback in commit_hooks(connection)
+    )
 
 
 def _ids_behind(result: ResultBase) -> Iterator[str]:

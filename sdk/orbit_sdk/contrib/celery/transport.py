@@ -56,12 +56,12 @@ class Channel(ChannelHooks, virtual.Channel):
         body, headers = message["body"], dict(message["headers"])
         properties = {**message["properties"], "delivery_info": {"exchange": exchange, "routing_key": routing_key}}
         encoded = body.encode() if isinstance(body, str) else bytes(body)
-        sent = Message(encoded, message["content-type"], message["content-encoding"], headers, properties)
+        task_message = Message(encoded, message["content-type"], message["content-encoding"], headers, properties)
         queue = self._queue_for(exchange, routing_key)
         # Such a queue is meant for one worker only, but on Orbit any worker would serve it.
         if queue.endswith(WORKER_DIRECT_QUEUE_FORMAT.format(hostname="")):
             raise unsupported("worker_direct", "Give each worker its own queue with `celery worker -Q`")
-        sending.send(sent, queue)
+        sending.send(task_message, queue)
 
     def _queue_for(self, exchange: str, routing_key: str) -> str:
         """Return the one queue that the exchange and the routing key lead to. Raises ConfigError."""

@@ -123,11 +123,11 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[OutboxEntry], search_term: str
     ) -> tuple[QuerySet[OutboxEntry], bool]:
-        found, may_have_duplicates = super().get_search_results(request, queryset, search_term)
+        matches, may_have_duplicates = super().get_search_results(request, queryset, search_term)
         reference = search_term.strip().lower()
         if is_id(reference):  # It may be a result ID, which is the reference of an entry's key.
-            found |= queryset & outbox.with_reference(reference)
-        return found, may_have_duplicates
+            matches |= queryset & outbox.with_reference(reference)
+        return matches, may_have_duplicates
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         # The template links to each mounted admin site of Orbit. `role_of` is None for a user who may not open them.

@@ -165,10 +165,10 @@ def check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMess
         cursor.execute(
             "SELECT engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = %s", [table]
         )
-        found = cursor.fetchone()  # None before the first migration
-    if found is not None and found[0] != "InnoDB":
+        row = cursor.fetchone()  # None before the first migration
+    if row is not None and row[0] != "InnoDB":
         yield Warning(
-            f"The table {table} uses the {found[0]} engine. {consequence}",
+            f"The table {table} uses the {row[0]} engine. {consequence}",
             hint=f"Run: ALTER TABLE {table} ENGINE=InnoDB",
             id="orbit_sdk.W011",
         )

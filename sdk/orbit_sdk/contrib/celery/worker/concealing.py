@@ -74,9 +74,9 @@ def _hidden_values(request: Request) -> Iterator[str]:
     """Yield the argument values that `argsrepr` and `kwargsrepr` leave out."""
     for arguments, options in _calls(request):
         # REPRS names the options `argsrepr` and `kwargsrepr`, so each is paired with what it describes.
-        for given, described in zip(arguments, map(options.get, REPRS), strict=True):
-            if described is not None:
-                yield from (value for value in values_in(given) if value not in str(described))
+        for args_or_kwargs, description in zip(arguments, map(options.get, REPRS), strict=True):
+            if description is not None:
+                yield from (value for value in values_in(args_or_kwargs) if value not in str(description))
 
 
 def _mask_data(record: logging.LogRecord) -> bool:

@@ -140,29 +140,29 @@ class Follower:
         Delete the deliveries that agree with a success, and make an urgent check due for the others.
         """
         latest_events = {event.task_id: event for event in events}
-        canceled = {task_id for task_id, event in latest_events.items() if event.type is EventType.CANCELED}
-        if len(canceled) >= revocations.BATCH_MIN:
-            for task_id in self._add_batch(canceled):
+        canceled_task_ids = {task_id for task_id, event in latest_events.items() if event.type is EventType.CANCELED}
+        if len(canceled_task_ids) >= revocations.BATCH_MIN:
+            for task_id in self._add_batch(canceled_task_ids):
                 del latest_events[task_id]
-        agreed: set[str] = set()  # Both sets have references of deliveries.
-        doubtful: set[str] = set()
+        agreeing_references: set[str] = set()
+        references_to_check: set[str] = set()
         linked_task_ids: set[str] = set()
         linked = Delivery.objects.filter(task_id__in=latest_events).values_list("reference", "task_id", "state")
         for reference, task_id, state in linked:
             linked_task_ids.add(task_id)
             has_succeeded = latest_events[task_id].state is TaskState.SUCCEEDED
             if has_succeeded and state in (State.SUCCESS, State.IGNORED):
-                agreed.add(reference)
+                agreeing_references.add(reference)
             else:
-                doubtful.add(reference)
+                references_to_check.add(reference)
         for task_id in latest_events.keys() - linked_task_ids:
             unlinked_reference = self._reference_if_never_begun(latest_events[task_id])
             if unlinked_reference is not None:
-                doubtful.add(unlinked_reference)
-        if agreed:
-            statements.delete(Delivery, agreed)
+                references_to_check.add(unlinked_reference)
+        if agreeing_references:
+            statements.delete(Delivery, agreeing_references)
         # `bulk.change` locks the deliveries with these references in parts, and calls the function with each part.
-        bulk.change(doubtful, partial(bulk.update, is_urgent=True, check_at=_DUE_NOW))
+        bulk.change(references_to_check, partial(bulk.update, is_urgent=True, check_at=_DUE_NOW))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
         """Take canceled tasks out of their queues, and claim their deliveries as a batch for `_settle_batch`.

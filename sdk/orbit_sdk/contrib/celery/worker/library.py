@@ -131,9 +131,9 @@ class CeleryTasks:
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
         """Return the queues of tasks that are running or postponed, which Orbit's READY tasks do not show."""
-        begun = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
+        started_rows = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
         queue_ids = set()  # A delivery has only its queue's name, so one task of each queue is fetched for the ID.
-        for task_id in begun.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):
+        for task_id in started_rows.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):
             with suppress(NotFound):  # The task was pruned.
                 queue_ids.add(client.get_task(task_id).queue_id)
         return queue_ids

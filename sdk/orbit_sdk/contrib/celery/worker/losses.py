@@ -82,7 +82,7 @@ def _was_running(ctx: Context) -> bool:
             # This takes SQLite's write lock, and `select_for_update` locks the row elsewhere. Either waits for a commit
             # that the child sent before it died.
             entries.begin_writing(row.db)
-            found = row.select_for_update().values_list("state", "task_id", "fencing_token").first()
+            columns = row.select_for_update().values_list("state", "task_id", "fencing_token").first()
     finally:
         release_connections()
-    return found == (State.RUNNING, ctx.task.task_id, int(ctx.fencing_token))
+    return columns == (State.RUNNING, ctx.task.task_id, int(ctx.fencing_token))

@@ -211,10 +211,10 @@ class _Service(orbit.Command):
         """Run the command with its default options, except for those that Celery's flags and settings decide."""
         controller = self._controller
         defaults = vars(self.create_parser("celery", "worker").parse_args([]))
-        chosen = {"backend": orbit_backend().alias, "concurrency": controller.concurrency, "drain_timeout": math.inf}
+        overrides = {"backend": orbit_backend().alias, "concurrency": controller.concurrency, "drain_timeout": math.inf}
         if controller.app.conf.get("worker_disable_prefetch"):
-            chosen["prefetch"] = controller.concurrency  # It takes no more tasks than it has slots.
-        self.handle(**defaults | chosen)
+            overrides["prefetch"] = controller.concurrency  # It takes no more tasks than it has slots.
+        self.handle(**defaults | overrides)
 
     @contextmanager
     def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
@@ -276,8 +276,8 @@ class _Service(orbit.Command):
     def _on_node_output(self, line: str) -> None:
         """Print a line of the server's output, and copy it to the log file at the level that it names."""
         if self._controller.log_file.path:
-            found = _NODE_LEVEL.search(line)
-            level = found[1].upper() if found else "WARNING"
+            match = _NODE_LEVEL.search(line)
+            level = match[1].upper() if match else "WARNING"
             _node_log.log(logging.getLevelNamesMapping()[level], "%s", line)
         click.echo(line, file=sys.__stderr__)
 

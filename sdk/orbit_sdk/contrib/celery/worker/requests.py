@@ -32,11 +32,11 @@ EXPIRED = "expired"  # the `reason` with which `revoke` ends a task whose `expir
 
 def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
     """Build the request for a message. Raises Fail if it cannot be decoded, or if `accept_content` forbids that."""
-    received = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
+    kombu_message = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
     try:
-        request = Request(received, app=task.app, task=task, hostname=this_worker().hostname)
+        request = Request(kombu_message, app=task.app, task=task, hostname=this_worker().hostname)
         # The body of a Celery message is (args, kwargs, canvas). The canvas has the chain, chord and callbacks.
-        request.request_dict.update(received.payload[2] or {}, is_eager=False)
+        request.request_dict.update(kombu_message.payload[2] or {}, is_eager=False)
     except Exception as error:  # A serializer can raise anything.
         raise Fail(type(error).__name__, f"the message cannot be read: {text_of(error)}") from error
     _drop_completed_canvas(request.request_dict, delivery)

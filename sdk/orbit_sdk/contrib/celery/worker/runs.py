@@ -114,7 +114,7 @@ class Run(Trace):
         """
         # The record stores a JSON copy of the value, but Celery should get the original object where possible. This
         # list has a (copy, original) pair for each call that has returned. The transaction may be tried more than once.
-        returned: list[tuple[Any, object]] = []
+        copies_and_originals: list[tuple[Any, object]] = []
 
         def call() -> object:
             try:
@@ -124,17 +124,17 @@ class Run(Trace):
             else:
                 result = results.stored(self._request, value)
                 results.require_complete(result)
-                returned.append((result, value))
+                copies_and_originals.append((result, value))
             self._write_own_messages()  # A retry or a replacement commits with the work.
             return result
 
         may_repeat = partial(may_repeat_atomic, self._ctx, self._options)
-        recorded = run_atomic_task(self._ctx, database, call, may_repeat=may_repeat)
-        committed = decode(encode_text(recorded))  # as plain JSON values, which can be compared with the copies
-        for result, value in returned:
-            if result == committed:  # This attempt has committed, so the original object is still at hand.
+        recorded_result = run_atomic_task(self._ctx, database, call, may_repeat=may_repeat)
+        committed_copy = decode(encode_text(recorded_result))  # as plain JSON values, like the other copies
+        for result, value in copies_and_originals:
+            if result == committed_copy:  # This attempt has committed, so the original object is still at hand.
                 return value
-        return results.restored(self._request, committed)
+        return results.restored(self._request, committed_copy)
 
     @property
     def _retries_failures(self) -> bool:

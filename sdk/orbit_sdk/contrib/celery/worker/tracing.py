@@ -237,21 +237,21 @@ class Trace(abc.ABC):
         For a retry in the same queue, the same task of Orbit waits and runs again, so the retry cannot start before
         this attempt has ended.
         """
-        sent = self._last_retry()  # None if the task has sent no retry through Orbit
+        sent_retry = self._last_retry()  # None if the task has sent no retry through Orbit
         # `chord_unlock` retries itself until its chord's members have ended. That is no failure to record.
         is_chord_poll = self._request.type == CHORD_UNLOCK and retry.exc is None
         if not is_chord_poll:
             self.retry_of = _cause_of(retry)
         if isinstance(retry, PolicyRetry):
             self._end(replace(requests.failure_of(retry.exc), state=State.WAITING), store)
-        elif sent is None and uses_orbit(self._request.app):
+        elif sent_retry is None and uses_orbit(self._request.app):
             self._fail(TaskError("the task raised Retry without sending a retry. Call self.retry()"))
-        elif sent is None:
+        elif sent_retry is None:
             self._end(Ending(State.MOVED, "retried through another broker"), store)
-        elif sent.task.queue != self._delivery.queue:
-            self._end(Ending(State.MOVED, f"retried in the queue {sent.task.queue}"), store)
+        elif sent_retry.task.queue != self._delivery.queue:
+            self._end(Ending(State.MOVED, f"retried in the queue {sent_retry.task.queue}"), store)
         else:
-            self._end(Ending(State.WAITING, str(retry), retry=sent.message, due_at=sent.due_at), store)
+            self._end(Ending(State.WAITING, str(retry), retry=sent_retry.message, due_at=sent_retry.due_at), store)
 
     def _last_retry(self) -> Outgoing | None:
         """Return the latest deferred message that has the task's own ID."""

@@ -187,19 +187,21 @@ def _is_outbox_method(callee: object) -> bool:
     return _is_outbox_task(owner.task if issubclass(kind, Controls) else owner)
 
 
-def _is_outbox_task(found: Any) -> bool:
+def _is_outbox_task(candidate: Any) -> bool:
     """Whether this is a Django task that is enqueued through the outbox, or a call of `using()` that returns one.
 
-    `found` is an object or, if it comes from bytecode, a `Call` that has not been made.
+    `candidate` is an object or, if it comes from bytecode, a `Call` that has not been made.
     """
-    if type(found) is Call:
-        if type(found.callee) is not Attribute or found.callee.name != "using":
+    if type(candidate) is Call:
+        if type(candidate.callee) is not Attribute or candidate.callee.name != "using":
             return False
-        keeps_backend = found.keywords is not None and "backend" not in found.keywords
-        return keeps_backend and _is_outbox_task(found.callee.owner)
+        keeps_backend = candidate.keywords is not None and "backend" not in candidate.keywords
+        return keeps_backend and _is_outbox_task(candidate.callee.owner)
     backends = orbit_backends()
     if not backends:
         return False
     from orbit_sdk.contrib.django.compat import Task  # A project that only uses the outbox needs no tasks library.
 
-    return issubclass(type(found), Task) and found.backend in backends and backends[found.backend].uses_outbox
+    return (
+        issubclass(type(candidate), Task) and candidate.backend in backends and backends[candidate.backend].uses_outbox
+    )

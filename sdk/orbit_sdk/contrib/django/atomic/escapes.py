@@ -82,14 +82,14 @@ class _Guard:
         """
         if connection is self._own:
             return
-        found = _WRITE.match(sql)
-        if not found or os.getpid() != self._pid:
+        match = _WRITE.match(sql)
+        if not match or os.getpid() != self._pid:
             return
         is_other_database = connection.alias != self._own.alias
         if _may_repeat(connection) or (is_other_database and writes_to_outbox(sql)):
             return
-        table = re.sub('["`]', "", found["table"])
-        write = " ".join([*found["verb"].split(), table])  # The rest of the statement can contain secrets.
+        table = re.sub('["`]', "", match["table"])
+        write = " ".join([*match["verb"].split(), table])  # The rest of the statement can contain secrets.
         template = _OTHER_DATABASE if is_other_database else _OTHER_THREAD
         message = template.format(write=write, own=self._own.alias, other=connection.alias)
         with self._lock:

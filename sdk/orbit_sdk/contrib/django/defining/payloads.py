@@ -77,12 +77,12 @@ def known_task(path: str) -> "DjangoTask | None":
     from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
 
     try:
-        found = import_string(path)
+        attribute = import_string(path)
     except ImportError:
         autodiscover_modules("tasks")  # The path may be an alias of a task that is not imported yet.
         return _renamed_task(path)
-    if isinstance(found, compat.Task):
-        return found
+    if isinstance(attribute, compat.Task):
+        return attribute
     # After `later = task(function)`, the path names the plain function.
     return declared_task(path)
 

@@ -245,8 +245,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
 def _declared_task(task: OrbitTask) -> OrbitTask | None:
     """Return the task as its decorator created it, or None if its module does not have it under its name."""
-    found = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
-    return found if type(found) is type(task) and found.func is task.func else None
+    attribute = getattr(sys.modules.get(task.func.__module__), task.func.__qualname__, None)
+    return attribute if type(attribute) is type(task) and attribute.func is task.func else None
 
 
 def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:

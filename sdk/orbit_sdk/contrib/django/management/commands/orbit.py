@@ -360,11 +360,11 @@ def _log_to_console(level: str) -> None:
 
 
 def _create_worker(service: ProjectService, options: dict[str, Any]) -> ExtensibleWorker:
-    chosen = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
+    worker_options = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
     if options["burst"]:
-        chosen["wait_seconds"] = PATIENCE_SECONDS
+        worker_options["wait_seconds"] = PATIENCE_SECONDS
     try:
-        return service.create_worker(options["queue"] or (), **chosen)
+        return service.create_worker(options["queue"] or (), **worker_options)
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
 

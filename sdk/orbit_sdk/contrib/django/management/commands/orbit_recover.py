@@ -107,15 +107,17 @@ class Command(DatabaseCommand):
             environ = server_environment(node, node.port)
             # The fingerprint identifies the project's outbox to the server.
             environ[OUTBOX_VARIABLE] = json.dumps([node.application, node.namespace, guard.outbox_fingerprint()])
-            done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
-        has_recovered = done.returncode in FINISHED_STATUSES and "--dry-run" not in flags and "--resume" not in flags
+            process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
+        has_recovered = process.returncode in FINISHED_STATUSES and "--dry-run" not in flags and "--resume" not in flags
         if has_recovered:
             guard.confirm()  # The project's restored database no longer counts as a copy.
-        self.stdout.write(done.stdout, ending="")
-        if done.returncode:
-            message = done.stderr.strip().removeprefix("CommandError: ") or "the command was interrupted; run it again"
-            raise CommandError(message, returncode=max(done.returncode, 1))  # A signal gives a negative status.
-        self.stderr.write(done.stderr, ending="")
+        self.stdout.write(process.stdout, ending="")
+        if process.returncode:
+            message = (
+                process.stderr.strip().removeprefix("CommandError: ") or "the command was interrupted; run it again"
+            )
+            raise CommandError(message, returncode=max(process.returncode, 1))  # A signal gives a negative status.
+        self.stderr.write(process.stderr, ending="")
 
 
 def _embedded_nodes() -> dict[str, NodeOptions]:
@@ -130,9 +132,11 @@ def _identity_arguments(node: NodeOptions, guard: ProjectGuard) -> Iterator[str]
     The first names the database that this project has used so far. The second says that the project's database is a
     copy, which must not change the Orbit database of its original.
     """
-    known = NodeDatabase.objects.using(router.db_for_write(NodeDatabase)).filter(namespace=node.name).first()
-    if known:
-        yield f"--database-id={known.database_id}"
+    last_used_database = (
+        NodeDatabase.objects.using(router.db_for_write(NodeDatabase)).filter(namespace=node.name).first()
+    )
+    if last_used_database:
+        yield f"--database-id={last_used_database.database_id}"
     if guard.is_copy():
         yield f"--project-copy-id={guard.copy_id()}"
 

@@ -4,8 +4,8 @@ The files hold the API's own objects, except that a task may name its queue inst
 with its key, `{"idempotency_key": …, "task": …}`, is called an *item*.
 
 A payload's numbers must be sent exactly as they were written, but validation needs Python's numbers. So most documents
-are parsed twice. The *plain* form is validated, and the *literal* form, which keeps numbers as text, supplies the
-payload.
+are parsed twice. The *plain* form (`Numbers.EXACT`) has Python's numbers, and is validated. The *literal* form
+(`Numbers.LITERAL`) keeps numbers as text, and supplies the payload.
 """
 
 import sys

@@ -1,4 +1,8 @@
-"""The state that all commands share: the global options, the client, and how results are printed."""
+"""The state that all commands share: the global options, the client, and how results are printed.
+
+A `Session` here is one run of the command line, and not a worker's session on the server. Its `project` is the Django
+project if the command runs as `manage.py orbit_cli`, and otherwise None.
+"""
 
 import codecs
 import enum

@@ -129,7 +129,8 @@ class BaseClient(Generic[TransportT]):
         if task.debounce is not None:
             raise InvalidRequest("definition.task.debounce", "is not allowed in a plan")
         document = task.as_json(self.credentials, place="definition.task")
-        # A restore token marks a task that may have run before a backup was restored. No run of a new definition has.
+        # A restore token marks a task that may already have run before a backup was restored. The runs of this plan are
+        # all in the future, so they must not get that mark.
         document.pop("restore_token", None)
         return {
             "schedule": without_none({"cron": cron, "timezone": timezone, "interval_ms": interval_ms}),

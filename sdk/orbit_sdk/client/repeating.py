@@ -1,5 +1,8 @@
 """Retries a request with backoff: a submit until its outcome is known, a long poll until the task ends.
 
+An error has `outcome_unknown` if it leaves open whether the server has carried out the request, as when the connection
+breaks. Only such errors are retried.
+
 The loops are *scripts*, so that both the blocking and the async client can run them, with `_drive`. A script is a
 generator that does no I/O itself. It yields a `Call` and gets back its result or its exception, or it yields a number
 of seconds to sleep.
@@ -99,7 +102,7 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
 
     `poll` builds the call that waits for a newer revision of the task.
     """
-    slot_waits.warn_if_in_task(timeout)  # A task that waits here keeps its worker slot.
+    slot_waits.warn_if_in_task(timeout)  # It warns because a task that waits here occupies a worker slot.
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     revision: str | None = None  # the latest that this wait has seen
     backoff: RetryBackoff | None = None  # None while the server answers

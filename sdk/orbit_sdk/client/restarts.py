@@ -95,7 +95,7 @@ class RestartRetries:
         return outage
 
     def _seconds_for_retries(self, outage: _Outage) -> float:
-        """Return the time left for retries. In a task it counts from the call's start, elsewhere from the outage's."""
+        """Return the seconds left for retries, counted from the call's start in a task, and else from the outage's."""
         if slot_waits.is_in_task():
             return min(self._timeout, TASK_RETRY_SECONDS) - self._seconds_spent()
         spent = max(self._seconds_spent(), outage.seen_at - outage.began_at)

@@ -63,8 +63,8 @@ def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
 def _task_text(task: Task, *, with_history: bool = False) -> str:
     """Format the task as lines of `name: value`, and leave out the values that are None.
 
-    `task` must come from the client's last response. `with_history` makes further requests, to explain why the task is
-    UNKNOWN or canceled.
+    `task` must come from the client's last response, because some values are read from that response's JSON.
+    `with_history` makes further requests, to explain why the task is UNKNOWN or canceled.
     """
     task_json = session.last_data["task"]  # the same task as JSON, in which numbers keep their full precision
     error = task_json.get("error") or {}
@@ -140,7 +140,7 @@ def _end_of_wait(waiting: Waiting | None) -> str | None:
 
 
 def _wait_reason(waiting: Waiting) -> str:
-    """The reason, and what is known about it: `BEHIND_OTHERS (ahead 7, more false)`."""
+    """Format why the task waits, with the details: `BEHIND_OTHERS (ahead 7, more false)`."""
     details = waiting.detail.items() if isinstance(waiting.detail, dict) else ()
     words = ", ".join(f"{name} {value if isinstance(value, str) else encode_text(value)}" for name, value in details)
     return f"{waiting.reason} ({words})" if words else waiting.reason

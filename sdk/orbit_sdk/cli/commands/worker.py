@@ -7,7 +7,8 @@ The command can start copies of itself with the same arguments, so `worker` firs
 - A supervisor's child runs the worker, and reports to the supervisor.
 - Otherwise, the process runs the worker alone.
 
-With `--burst`, a background job asks Orbit whether any work is left, and drains the worker or the supervisor if not.
+With `--burst`, a background job (`Burst`) asks Orbit whether any work is left, and drains the worker or the supervisor
+if not.
 """
 
 import os
@@ -155,7 +156,10 @@ def _run_as_child(supervised: SupervisedProcess, task_worker: Worker, *, burst: 
 
 @contextmanager
 def _burst_of(task_worker: Worker, app: App | None, health: Health) -> Iterator[Burst]:
-    """Yield the object that ends a `--burst` run when no work is left. It runs its `chores` before it does so."""
+    """Yield the object that ends a `--burst` run when no work is left.
+
+    Its `chores` are functions that it calls before it ends the run, because they may create more work.
+    """
     with OrbitClient.from_credentials(task_worker.credentials) as client:
         chores: list[Callable[[], object]] = []
         if app is not None:

@@ -4,6 +4,8 @@
 untouched. `_drive` runs a `Script`, which is a generator that yields the calls to send. `one` and `accepted` build the
 functions that read a response and check it against the request. `@looks_up_queues` fetches the queue names and calls
 the method again if it meets an unknown one.
+
+An option whose value is None is not sent, so `children or None` sends that option only if it is True.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -64,7 +66,7 @@ class TaskMethods(BlockingBase):
             envelope_levels=limits.BATCH_ENVELOPE_LEVELS,  # A batch nests each payload more deeply.
             item_traceparents=traces,
         )
-        # These headers say when the items were enqueued, if they have such a time.
+        # An item that has waited in an outbox has the time at which it was enqueued. These headers carry those times.
         request = replace(call.request, headers={**call.request.headers, **batch_headers(items)})
         return self.call(replace(call, request=request))
 

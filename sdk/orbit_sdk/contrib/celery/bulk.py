@@ -4,7 +4,7 @@ The project's transactions lock deliveries in any order. A bulk change that held
 could deadlock with them. So it works in *parts*, each in its own transaction. The first part is all the rows that
 nobody has locked. Each remaining row is then a part by itself, so the change holds no other row while it waits.
 
-A *reference* is a delivery's primary key.
+A delivery's primary key is the reference of its task, so callers name the rows by their `references`.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -50,7 +50,7 @@ _NEED_DEFAULT = {
     "worker_direct": ("E017", "Give each worker its own queue with `celery worker -Q`."),
     "beat_enable_remote_control": ("E018", "Remove it, and let your process manager watch beat."),
 }
-# The same for the attributes of a task that name a class of Celery's own worker.
+# The attributes of a task that must keep their defaults, because they name classes of Celery's own worker.
 _TASK_CLASSES = {
     "Request": ("E014", "Move the code to the task's hooks, such as on_failure, or to signals."),
     "Strategy": ("E015", "Use an ordinary task, which runs once for each message."),
@@ -58,7 +58,11 @@ _TASK_CLASSES = {
 
 
 def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the project's Celery app, its tasks and its settings. Errors are warnings while Orbit is not in use."""
+    """Check the project's Celery app, its tasks and its settings.
+
+    If the app runs its tasks eagerly or sends them to another broker, errors are reported as warnings. An error would
+    otherwise stop a test run, or a move to or from Orbit.
+    """
     try:
         app = celery_app()
     except ConfigError as error:
@@ -70,7 +74,7 @@ def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             return
         yield _other_broker(app)
     for message in (*_check_storage(), *_check_tasks(app), *_check_app(app), *check_ignored(app)):
-        if is_eager or not uses_orbit(app):  # An error would stop tests, or a move to or from Orbit.
+        if is_eager or not uses_orbit(app):
             message.level = WARNING
         yield message
     # Warn if there are several Celery apps, and the project has not said which one Orbit should use.

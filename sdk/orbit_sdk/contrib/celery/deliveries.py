@@ -1,7 +1,8 @@
 """Reads `Delivery` rows, and moves them between the stages that `stages.py` defines.
 
-A delivery records what Celery has been told about one message. Its primary key is called its *reference*. Its *stage*
-is finer than the row's `state`, and a *step* is an event that moves it to another stage.
+A delivery records what Celery has been told about one message. Its primary key is its task's reference. Its *stage* is
+finer than the row's `state`: for example, a WAITING row may be QUEUED or PURGED. A *step* is an event that moves it to
+another stage, and has nothing to do with the steps of a workflow.
 
 An attempt takes its delivery with `start_first`, or else with `locked` and `start`. It stores the outcome with `end`.
 The other steps serve purges, replays and the *follower* (`worker/follower.py`). That is the worker's job that compares
@@ -57,8 +58,8 @@ def start_first(ctx: Context, reference: str) -> Delivery | None:
     Return None for any other delivery. The caller then uses `locked` and `start`.
     """
     running = _running(ctx)
-    # Every step is checked against the state machine. Here the row is not read first, so its stage is unknown, and the
-    # step is checked for each stage that is stored as WAITING.
+    # `stages.check` raises if the state machine forbids a step. The row is not read first, so it may be in any of the
+    # stages that are stored as WAITING. START must therefore be allowed from each of them.
     for source in stages.WAITING:
         stages.check(Step.START, source, stages.stage_in(running))
     # `task_id` is the ID of Orbit's task. It is empty until an attempt or the follower has stored it.
@@ -104,7 +105,8 @@ def end(delivery: Delivery, ending: Ending) -> bool:
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
-    # A delivery that has already ended can only be overruled, which happens if Orbit's final state differs.
+    # END is for a delivery that is unfinished. OVERRULE replaces an earlier ending that differs from Orbit's final
+    # state.
     step = Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE
     return _update_row(step, delivery, fields)
 
@@ -152,7 +154,7 @@ def abandon(delivery: Delivery) -> bool:
 
 
 def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    """Update the row as `_update_row` does, and the object too if that succeeds."""
+    """Write `fields` to the row and to the object. If the row has changed, write to neither and return False."""
     is_updated = _update_row(step, delivery, fields)
     if is_updated:
         vars(delivery).update(fields)
@@ -160,7 +162,7 @@ def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> 
 
 
 def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    """Write `fields` to the row. Return False if someone else has taken a step since the row was read."""
+    """Write `fields` to the row. Return False if another process has changed the row since it was read."""
     _check(step, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
     # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every follower,
@@ -252,8 +254,8 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
     `payload` is the payload of Orbit's task. The latest retry is preferred, then the message in `payload`, and then the
     copy in the delivery's row.
     """
-    # The payload may lack this message. If a call has the unique key of an unfinished task, the call shares that task,
-    # whose payload has the earlier call. A payload can also have been erased, or have been too large to send.
+    # The payload may lack this message. A call with the unique key of an unfinished task shares that task, and the
+    # payload then has the earlier call's message. A payload can also have been erased, or have been too large to send.
     is_in_payload = reference_in(payload) == delivery.reference and has_message(payload)
     stored: str | None  # the message as JSON, if it comes from the row
     if delivery.retry:

@@ -1,7 +1,8 @@
 """Answers the commands of `control.inspect()` from the `Worker` and `Delivery` tables. `control.py` calls it.
 
 `QUESTIONS`, at the end, has the function for each command. A *node* is Celery's term for the name of a worker, such as
-celery@host. Workers with the same name answer as one node.
+celery@host. Workers with the same name answer as one node. Celery's lists of tasks are *active* for the running ones,
+*reserved* for those that are due, and *scheduled* for those that are due later.
 
 No worker is asked. Each worker keeps a description of itself in a `Worker` row, named `<node>:<pid>`, and `nodes` reads
 those. The lists of tasks come from the deliveries. For a waiting delivery, `starts_at` is when it is due. For a running
@@ -44,14 +45,15 @@ class Node:
     """The live workers that share a node name, with their descriptions combined."""
 
     name: str
-    workers: list[str] = field(default_factory=list)
+    workers: list[str] = field(default_factory=list)  # their names, each `<node>:<pid>`
     queues: set[str] = field(default_factory=set)
     tasks: set[str] = field(default_factory=set)
     concurrency: int = 0
     processes: list[int] = field(default_factory=list)
     uptime: int = 0
     # A task's *hooks*, such as `on_success` and the receivers of signals, run after its delivery has ended. The task
-    # is still listed as active then. This has the start time and process ID of each, by the delivery's reference.
+    # is still listed as active then. For each such task, this maps the delivery's reference to the task's start time
+    # and process ID.
     in_hooks: dict[str, tuple[float, int]] = field(default_factory=dict)
 
 

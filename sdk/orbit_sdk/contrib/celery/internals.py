@@ -1,11 +1,12 @@
 """Everything that relies on names or behavior that Celery, kombu and billiard do not document.
 
 An upgrade of those libraries can remove such a name. The tables at the top therefore list the names, and are checked at
-startup. Each entry `Names(target, attributes)` says what a module or class must have. An optional third argument turns
-the class into an instance to look at instead. `require` raises ConfigError for a missing name, and `expect` warns.
+startup. Each entry `Names(target, attributes)` says what a module or class must have. Some attributes exist only on
+instances, so an optional third argument is a function that gets the class and returns an instance to look at. `require`
+raises ConfigError for a missing name, and `expect` warns.
 
 The rest of the file wraps the private names in small functions for the other modules of the adapter. Its sections are
-independent of each other, except that running a task uses the wrappers at the end.
+independent of each other, except that "Running a task" uses "Wrappers".
 """
 
 import os
@@ -273,6 +274,8 @@ class ChannelHooks(ABC):
 
 
 # -- Annotations
+# An *annotation* is an item of Celery's setting `task_annotations`. It overrides attributes of one task, or with the
+# name "*" of all tasks.
 
 
 def remember_declared(attribute: str) -> None:
@@ -287,7 +290,7 @@ def remember_declared(attribute: str) -> None:
 
 
 def values_of(task: Task, attribute: str) -> list[object]:
-    """Return the values that a task is given for `attribute`, from the weakest to the strongest.
+    """Return the values that a task is given for `attribute`. A later value takes precedence over an earlier one.
 
     They come from the annotation "*", from the task's definition, and from its own annotation.
     """
@@ -317,7 +320,8 @@ def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str
 def build_tracers(app: Celery, hostname: str) -> None:
     """Build the tracers of all tasks, which a process must do before it runs tasks in several threads.
 
-    Building one changes its task for a moment. A child process can instead build each between two tasks.
+    Building a tracer changes its task object for a moment, which another thread could see. A child process runs one
+    task at a time, so it need not call this, and builds each tracer on first use.
     """
     _wrap_celery()
     for task in app.tasks.values():

@@ -10,8 +10,8 @@ The first shape is for a JSON body. The second holds any other body, in base64. 
 Orbit's limits on size or JSON. The `Delivery` then stores the whole message, in the first or second shape.
 
 `hidden` says whether people may see only the descriptions `argsrepr` and `kwargsrepr`. Release 1.6.0 wrote no `hidden`,
-and no descriptions in the third shape. `embed` is the part of Celery's body that has the callbacks, the chain and the
-chord.
+and no descriptions in the third shape. `embed` is the third item of Celery's body, after the arguments. It has the
+callbacks, the chain and the chord.
 """
 
 import base64
@@ -114,7 +114,8 @@ class Message:
     def _readable_body(self) -> list[Any] | None:
         """Return the body as [args, kwargs, embed] if it is plain JSON, or else None.
 
-        A project can register its own serializer as JSON, so the body must be restorable byte for byte.
+        `of_payload` rebuilds the body with `json.dumps`. A project's own JSON serializer may write other bytes, so a
+        body counts as plain only if `json.dumps` reproduces it exactly.
         """
         if (self.content_type, self.content_encoding) != (JSON, "utf-8") or self.headers.get("compression"):
             return None

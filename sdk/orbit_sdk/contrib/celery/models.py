@@ -59,7 +59,8 @@ class Delivery(models.Model):
     message: OptionalText = models.TextField(null=True, help_text="as JSON, if the task's payload may not hold it")
     retry: OptionalText = models.TextField(null=True, help_text="the message of the latest retry, as JSON")
     outcome: OptionalText = models.TextField(null=True, help_text="what an attempt reports to Orbit, as JSON")
-    # These two flags stay set when a replay returns the state to WAITING, so that those effects do not happen twice.
+    # A replay returns the state to WAITING, but leaves these two flags set. Otherwise a chord would count the task
+    # twice, and the rest of its chain would be sent twice.
     has_ended: Flag = models.BooleanField(default=False, help_text="its chord has counted it")
     has_succeeded: Flag = models.BooleanField(default=False, help_text="its chain and callbacks were sent")
 
@@ -69,10 +70,11 @@ class Delivery(models.Model):
     worker: Text = models.CharField(max_length=255, default="", help_text="the name of the worker that runs it")
     pid: Integer = models.IntegerField(default=0, help_text="of the process that runs it")
     starts_at: Seconds = models.FloatField(help_text="when it is due, or when it started")
-    # This time decides which revocations apply. The database's default is for older releases, which omit the column.
+    # A `Revocation` applies to this delivery unless it had already expired at this time. The database's default is for
+    # older releases, which omit the column.
     origin_at: Seconds = models.FloatField(default=time.time, db_default=0.0, help_text="when its canvas was sent")
 
-    # These two columns schedule the follower.
+    # The follower takes the rows whose `check_at` has passed, and the urgent ones first.
     check_at: Seconds = models.FloatField(help_text="when it is next compared with Orbit's task")
     is_urgent: Flag = models.BooleanField(default=False, help_text="that comparison is likely to find a difference")
 

@@ -59,7 +59,8 @@ def submission_options(task: Task) -> TaskOptions:
 def is_sensitive(task: Task) -> bool:
     """Return the task's option `sensitive`, without validating its other options.
 
-    The invalid options of a later step in a canvas must not stop the task whose message carries that step.
+    The first message of a chain also carries the later tasks, so its sender asks this about each of them. A mistake in
+    a later task's options must not keep the first task from being sent.
     """
     # `values_of` lists the annotation "*", the task's definition and its own annotation. Later ones take precedence.
     for orbit_options in reversed(internals.values_of(task, "orbit")):

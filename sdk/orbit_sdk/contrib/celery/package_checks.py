@@ -1,6 +1,7 @@
 """System checks for other packages that do not work on Orbit as they are configured. `checks.py` runs them.
 
-Such a package takes the broker's URL for that of Redis or RabbitMQ, or expects that no rollback undoes `delay()`.
+There are two kinds. Some packages connect to the broker's URL themselves, and expect Redis or RabbitMQ there. Others
+(`PACKAGES`) take a lock during `delay()`. On Orbit, a rollback undoes the `delay()`, and would leave that lock behind.
 """
 
 from collections.abc import Iterator, Mapping
@@ -41,7 +42,8 @@ def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tup
         name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)
     }
     for name, value in {**app.conf.changes, **project_settings}.items():
-        # `_has_url` ignores dictionary keys that name the broker. In a dictionary, the setting's name is such a key.
+        # A setting such as CELERY_BROKER_URL should have the URL. `_has_url` skips dictionary keys that name the
+        # broker, so the setting is passed as a dictionary, with its name as the key.
         if _has_url({name: value}):
             yield f"The setting {name}", "Give it the URL of its own server, instead of the broker's."
     singletons = [task.singleton_config for task in tasks.values() if is_based_on(SINGLETON, task)]

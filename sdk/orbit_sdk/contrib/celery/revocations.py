@@ -37,8 +37,8 @@ _log = logging.getLogger("orbit_sdk.celery")
 # A revocation still applies to a call that is sent up to this long after the revoke. For the steps of a chain, group or
 # chord, what counts is when the whole was sent (`Delivery.origin_at`), however late the steps themselves are sent.
 KEEP_SECONDS = 3 * 3600
-# The follower can read the messages of canceled tasks from the outbox in one batch. That is slow, because the outbox
-# has no index of task IDs. So for fewer cancels than this, the follower asks Orbit about each task instead.
+# The follower can read the messages of canceled tasks from the outbox in one batch. That read is slow, because the
+# outbox has no index of task IDs. So for fewer cancels than this, the follower asks Orbit about each task instead.
 BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the follower leaves a batch of unsent tasks to the relay
 
@@ -181,8 +181,8 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         part = targets[start : start + CANCELS_MAX]
         entry_by_target = cancels.find_entries(part)
         # The follower usually learns of a cancel from Orbit's events. An unsent entry may never become a task, and
-        # then has no event, so its delivery is marked for a check. A `check_at` of 0 means at once. If there are many
-        # such entries, the check is delayed so that the relay can deal with them first.
+        # would then cause no event. So the follower is told to check its delivery at `check_at`. For a few entries,
+        # that is at once (0). For many, it is later, so that the relay can deal with them first.
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))

@@ -4,6 +4,9 @@ Celery shows a call's arguments in logs and monitors through two headers, the *r
 There are two ways to keep arguments secret. A caller can set the reprs to harmless texts, which makes the message
 HIDDEN. Or the task has Orbit's option `sensitive`, which makes it SENSITIVE, and its reprs are replaced here.
 
+A message can also carry *signatures*: Celery's descriptions of further calls, such as the rest of a chain. Their
+arguments can be secret too.
+
 `sending.py` passes every message through `classified`, and `worker/concealing.py` acts on the mark when the task runs.
 """
 
@@ -33,7 +36,7 @@ def classified(app: Celery, message: Message) -> Message:
     """Return the message with its `Secrecy` property and safe reprs, or unchanged if nothing in it is secret.
 
     The first message of a chain also contains the arguments of the later steps. So if any step is sensitive, that
-    message is too. A retry or a replacement inherits the secrecy of the task that sends it.
+    message is too. A retry, or a replacement from `Task.replace()`, inherits the secrecy of the task that sends it.
     """
     body = _body_of(message)  # [args, kwargs, the signatures that follow in its chain, chord or callbacks]
     arguments, later_steps = body[:2], body[2:]
@@ -52,7 +55,7 @@ def classified(app: Celery, message: Message) -> Message:
     # they are copied from the running request.
     if inherited_secrecy:
         return _marked(message, Secrecy.HIDDEN, {name: continued_request.get(name) for name in REPRS})
-    # A later step of the canvas hides its arguments. The reprs do not describe that step, so they can stay.
+    # A later task of the chain or chord hides its arguments. The reprs do not describe that task, so they can stay.
     if has_hiding_signature(later_steps):
         return _marked(message, Secrecy.HIDDEN, {})
     return message

@@ -4,7 +4,7 @@ The transport calls `send` for every message. That validates the message and bui
 then inserts both rows in one transaction (`write`).
 
 While a task runs, some messages must not be written at once, such as the next task of its chain. `worker/tracing.py`
-takes those over through `holding`, and calls `write` later, in the transaction that stores the task's outcome.
+defers those messages through `holding`, and calls `write` later, in the transaction that stores the task's outcome.
 """
 
 import json
@@ -187,7 +187,8 @@ def _orbit_level(app: Celery, priority: int | str) -> int:
         _warn_about_order()
     if int(priority) > AGED_PRIORITY_MAX:
         _warn_about_range()
-    # Priority 0 gets the level of a Django task without a priority, which is 1 under the policy AGED.
+    # A call without a priority has Celery's priority 0. It gets the level of a Django task without a priority, which
+    # is 1 under the policy AGED.
     return level or orbit_priority(0, orbit_backend().known_policy())
 
 

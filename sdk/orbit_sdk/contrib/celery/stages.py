@@ -1,8 +1,8 @@
 """The state machine of a `Delivery`: its stages, the steps between them, and how its row stores them.
 
 A delivery records what Celery has been told about one message, through all its retries and replays. `deliveries.py`
-takes the steps. Some are requested by the follower (`worker/follower.py`), the job that compares deliveries with
-Orbit's tasks.
+takes the steps. A *step* is an event, such as the start of an attempt. Some steps are requested by the follower
+(`worker/follower.py`), the job that compares deliveries with Orbit's tasks.
 
 Processes of Orbit 1.7.0 may share the rows, and know only the values of `State`. So REQUEUED, PURGED and CANCELED are
 stored as WAITING, and ABANDONED as RUNNING, each with a *mark*, which is a special value in another column.
@@ -111,6 +111,9 @@ def purged_mark(moment: float) -> dict[str, str]:
 
 
 def purged_at(delivery: Delivery) -> float | None:
-    """Return when the delivery was purged, or None. START keeps the time, so that the attempt can discard the task."""
+    """Return when the delivery was purged, or None.
+
+    START does not clear the mark. So an attempt that starts a purged delivery still finds it, and discards the task.
+    """
     outcome = json.loads(delivery.outcome or "null")
     return outcome.get(_PURGED_AT) if isinstance(outcome, dict) else None

@@ -56,7 +56,9 @@ def delete(model: type[models.Model], keys: Collection[str]) -> None:
 def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
     """Set `fields` in the delivery that matches `where` and return it, or return None if there is none.
 
-    Its `may_be_revoked` says whether its ID has a revocation. PostgreSQL does all this in one statement.
+    An attempt uses this to start a delivery. The result's `may_be_revoked` says whether its Celery ID has a
+    `Revocation`, which saves the attempt a query. On PostgreSQL, one UPDATE changes and returns the row. Other
+    databases read the row first, and then update it if it still matches.
     """
     connection, table = connections[entries.database()], Delivery._meta.db_table
     is_revoked = f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.id_digest = {table}.id_digest)"

@@ -89,7 +89,8 @@ def _is_uncommitted(result: ResultBase) -> bool:
     if not connection.in_atomic_block or not result.app or not uses_orbit(result.app):
         return False
     ids = set(_ids_behind(result))  # A delivery's `id_digest` is the `reference_of` such an ID.
-    # A `TestCase` never commits, and `note_sent` records nothing in it. Every delivery that still waits counts instead.
+    # A `TestCase` never commits, and `note_sent` records nothing in it. There, a message counts as uncommitted while
+    # its delivery is still WAITING. In any other transaction, it counts if `note_sent` has left a callback for it.
     if has_test_case_block(open_blocks(connection)):
         waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=State.WAITING)
         return not result.app.conf.task_always_eager and waiting.exists()

@@ -181,8 +181,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         nearby = outbox_list.range_for_shared_calls(entries, scope)  # the part to count; an empty Q means all
         sharing = self.get_queryset(request).filter(nearby, task_id__in={entry.task_id for entry in entries}).order_by()
         calls = dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
-        # If the list shows one state, `nearby` selects that whole state. Every entry with a task is SENT, so the count
-        # then misses none.
+        # The count is complete if `nearby` is empty, and so selects the whole outbox. It is also complete if the list
+        # shows one state, because `nearby` then selects that whole state, and every entry with a task is SENT.
         covers_whole_state = scope is not None and scope.kind is outbox_list.Kind.STATE
         is_complete = not nearby or covers_whole_state
         for entry in entries:
@@ -226,7 +226,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         """Yield the notes below a task's state: about its replay, and about the calls that joined or share it."""
         if status and status.replayed_as:
             yield self._task_link(entry, status.replayed_as, pgettext("Orbit task", "Replayed"))
-        # The task is a replay or a scheduled run, so this call did not create it.
+        # The task is a replay or a scheduled run, so this call did not create it. The call had the same unique key, and
+        # was given that task instead of a new one.
         if status and status.created_by_orbit:
             yield gettext("Joined an existing task")
         label = _sharing_label(getattr(entry, "calls", 1), getattr(entry, "may_have_more_calls", False))

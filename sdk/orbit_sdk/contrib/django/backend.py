@@ -12,8 +12,9 @@
         }
     }
 
-`enqueue` writes a row into the project's own database, inside whatever transaction is open; `manage.py orbit` sends it.
-If no server is configured, `manage.py orbit` starts a development node.
+`enqueue` writes a row into the *outbox*, a table in the project's own database, inside whatever transaction is open;
+`manage.py orbit` sends it. If no server is configured, `manage.py orbit` starts a development server. With the option
+`NODE`, it starts the project's own production server.
 
 `enqueue` instead submits the task to Orbit at once, outside any transaction, if this package is not in INSTALLED_APPS
 or OPTIONS has `CLIENT` (the OrbitClient to use) or `SUBMIT_SECONDS` (how long to retry a submission, 30 by default).
@@ -132,7 +133,8 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """
         has_given_client = in_memory.orbit or "CLIENT" in self.options
         node = None if has_given_client else node_options(self.options)
-        # Orbit's tables are beside the project's only if the option NODE derives Orbit's database from the project's.
+        # `is_derived` means that the project runs its own server (NODE), whose database settings are derived from the
+        # project's. Only then can this process query Orbit's tables.
         if node is None or not node.is_derived:
             return TaskReader(self.client)
         from orbit_sdk.contrib.django.results.database_reader import DatabaseReader  # needs the app registry
@@ -221,7 +223,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """Set the task's schedule `name`, or delete it for None. See `OrbitTask.set_schedule`."""
         plan = None
         with as_invalid_task(task):
-            scope = tenants.current_scope(self.options)
+            scope = tenants.current_scope(self.options)  # With CURRENT_TENANT, it prefixes names with the tenant.
             name = scope.name(name)
             if schedule is not None:
                 schedule = replace(schedule, name=name)
@@ -238,7 +240,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             change.send(self.client)
 
     def plan_of(self, task: DjangoTask, schedule: Schedule, policy: Policy | None) -> TaskPlan:
-        """Return the schedule as a plan for Orbit. Each run equals an `enqueue` with the schedule's arguments.
+        """Return the schedule as a *plan*, the API's form of it. Each run is like an `enqueue` of its arguments.
 
         Raises TypeError or ValueError.
         """

@@ -60,6 +60,7 @@ class _ManyCalls:
         self._definition = submissions.definition_of(task, self._options)
         self._policy = backend.known_policy()
         with as_invalid_task(task):
+            # With the option CURRENT_TENANT, the scope prefixes keys and tags with the caller's tenant.
             self._scope = tenants.current_scope(backend.options)
         self._results: list[OrbitTaskResult] = []  # `_prepare` adds one for each call.
 
@@ -72,7 +73,7 @@ class _ManyCalls:
         template = self._template()
         check_submission(template)  # It raises ConfigError if Orbit would refuse the task.
         priority = outbox.sending_priority(template)
-        grouping_columns = keys_of(template)  # by which the relay groups entries
+        grouping_columns = keys_of(template)  # its fairness hash and its debounce group
         # Unless an option depends on the arguments, the calls differ only in their payloads. The rest of the request is
         # then encoded once.
         encode_with_payload = None if self._options.depends_on_arguments else batches.request_encoder(template)

@@ -282,7 +282,7 @@ def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 
 def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
-    """Report each `Schedule` that cannot be converted to a plan, by trying to convert it."""
+    """Report each `Schedule` that cannot be converted to the API's form (a plan), by trying to convert it."""
     builders: list[tuple[str, Callable[[], object]]] = []  # each schedule's name, and the call that converts it
     for path, task in project.tasks.items():
         for schedule in options_of(task, project.backend).named_schedules:
@@ -312,7 +312,9 @@ def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:
         for app_task in app.tasks.values():
             priority = app_task._default_priority(app_task.queue)
             submission = SubmitTask(app_task.queue, app_task.name, None, priority=priority, retry=app_task.retry)
-            # The project's worker submits these itself, whichever credentials the App has.
+            # The valid priorities depend on the namespace's policy, AGED or STRICT. The project's worker submits outbox
+            # entries and schedules itself, so the main backend's policy counts for them. Other calls use the App's own
+            # credentials, and so its policy.
             is_sent_by_project = app_task.app.config.outbox or app_task.options.schedule is not None
             find_policy = main_policy if is_sent_by_project else partial(policy_of_app, app_task.app)
             try:

@@ -1,7 +1,8 @@
 """Loads fields of a task or a result on first access, like the deferred fields of a model.
 
 The result of a running task has fields, such as `enqueued_at`, that cost a query and that most tasks never read.
-`results/building.py` empties their slots with `defer_fields`. Reading an empty slot then fills it.
+`results/building.py` deletes their values with `defer_fields`, which leaves their `__slots__` empty. Python calls
+`__getattr__` for an empty slot, and that method loads the value.
 """
 
 import threading

@@ -86,7 +86,8 @@ def main_backend() -> SendsToOrbit | None:
 def destination_of(alias: str | None) -> str:
     """Return the value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
     if alias is None:
-        # Without a development server there is no suffix, so the backends need not be loaded.
+        # The main alias's destination is MAIN, unless it gets the suffix DEVELOPMENT. That needs a development server,
+        # which runs only with DEBUG. In every other case, the backends need not be loaded.
         may_use_development_server = settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))
         if not may_use_development_server:
             return MAIN
@@ -107,7 +108,8 @@ def _first_with_same_connection(alias: str | None, backends: dict[str, SendsToOr
         return MAIN
     connections = {name: _connection(backend.options) for name, backend in backends.items()}
     if alias not in connections:
-        return alias if connections else MAIN  # a backend that was built without the TASKS setting
+        # The backend was created in code, and is not in TASKS. It is the main one only if TASKS has no OrbitBackend.
+        return alias if connections else MAIN
     first = next(name for name in connections if connections[name] == connections[alias])
     main_alias = next(iter(connections))
     return MAIN if first == main_alias else first

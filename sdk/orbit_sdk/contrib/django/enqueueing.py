@@ -38,6 +38,7 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
         result = building.new_result(task, "", args=args, kwargs=kwargs, alias=backend.alias)
         submissions.check_arguments(task, backend, result.args, result.kwargs)
         with as_invalid_task(task):
+            # With the option CURRENT_TENANT, the scope prefixes keys and tags with the caller's tenant.
             scope = tenants.current_scope(backend.options)
             given_key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
         given_key = scope.idempotency_key(given_key)
@@ -71,11 +72,12 @@ def _write_to_outbox(
     try:
         entry = entries.add(key, submission, backend=backend.alias)
     except entries.OutboxConflict as conflict:
-        if conflict.entry is None:
+        if conflict.entry is None:  # An entry of another destination has the key.
             raise
         # The earlier entry has other content, but it may be the same call in another form.
         entry = conflict.entry
         forms = [submission, *submissions.other_forms(key, submission)]
+        # This raises OutboxConflict unless the entry matches one of the forms.
         entries.require_same_call(entry, forms, submissions.definition_of(result.task, options))
     update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
     building.set_tags(result, tags.tags_in(entry.request))

@@ -60,7 +60,7 @@ class _Row(NamedTuple):
 
 
 class Lease:
-    """One thread's claim to the lease of the job that `job()` names.
+    """One thread's view of the lease of the job that `job()` names, through which it takes and renews that lease.
 
     The thread calls `refresh()` regularly, and skips the job while `is_standby`. Close it after use. No method raises a
     database error.
@@ -107,7 +107,10 @@ class Lease:
 
     @property
     def is_on_this_machine(self) -> bool:
-        """Whether the holder runs on this machine. A standby relay then leaves the machine's wake-ups to it."""
+        """Whether the holder runs on this machine.
+
+        Web processes wake a relay on their own machine after a commit. A standby relay leaves that to a local holder.
+        """
         return self._row.holder.startswith(self._machine)
 
     @property
@@ -131,8 +134,8 @@ class Lease:
         if self.is_standby:  # A standby looks again when the holder's term would end.
             self._due_at = now + self._term - self._row.age
         else:
-            # The next refresh is due with the next renewal. A holder that is alone does not renew, so the row's age
-            # does not count for it.
+            # A holder with standbys must refresh in time for its next renewal, so the row's age is subtracted. Any
+            # other process renews nothing, and waits a whole interval.
             age = self._row.age if self.is_held and self.is_shared else 0.0
             self._due_at = now + RENEW_TERMS * self._term - age
 
@@ -240,8 +243,8 @@ class Lease:
         """Set the holder, unless it has changed since the last read, and return whether that worked."""
         row = self._row
         unchanged = self._rows.filter(job=self._job, holder=row.holder)
-        # A holder that is alone does not renew, so a displaced one may well be alive. It is announced as a standby,
-        # so that the new holder renews from the start.
+        # A holder that is alone does not renew, so the process that loses the lease here may well be alive. It is
+        # announced as a standby. Otherwise the new holder would not renew either, and would soon lose the lease again.
         displaces = row.holder not in (_NOBODY, self._name)
         announcement = {"wanted_at": Now()} if displaces else {}
         has_won = bool(unchanged.update(holder=holder, renewed_at=Now(), **announcement))

@@ -19,7 +19,8 @@ Text: TypeAlias = "models.Field[str, str]"
 OptionalText: TypeAlias = "models.Field[str | None, str | None]"
 Timestamp: TypeAlias = "models.Field[datetime, datetime]"
 
-# Error codes of a REFUSED entry that was canceled before it was sent. Relays of every release skip REFUSED entries.
+# Error codes of an entry that was canceled before it was sent. Such an entry has no state of its own, and is stored as
+# REFUSED, because relays of every release skip REFUSED entries.
 CANCELING = "CANCELING"  # A relay may have sent the entry already. Delivering the cancel command will show that.
 CANCELED = "CANCELED"  # Orbit does not have the task. A superseded entry has this code too.
 CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whether Orbit has the task.
@@ -181,7 +182,7 @@ class OutboxCommand(models.Model):
 
 
 class FeedPosition(models.Model):
-    """How far a background job of the project's workers has got. Ranges of primary keys separate three kinds of rows.
+    """How far a background job of the project's workers has got. There are three kinds of rows, with separate IDs.
 
     For `on_settled`, each destination has a row with its position in Orbit's event feed. The Celery integration keeps
     its own position in another row.
@@ -211,7 +212,9 @@ class JobLease(models.Model):
 class CompletionRecord(models.Model):
     """The result of an atomic task or step, committed together with its writes.
 
-    A row without a `result` records no work. Its `fences` can keep interrupted attempts from committing later.
+    A row without a `result` means that the work has not committed. If Orbit has been told so about an interrupted
+    attempt, `fences` has that attempt's fencing token, which keeps the attempt from committing later. The *origin*
+    identifies a task's work across its replays.
     """
 
     key: Text = models.CharField(max_length=64, primary_key=True, help_text="a digest of the origin and the step")

@@ -1,10 +1,12 @@
 """Runs a project's bootsteps, which are Celery's plugins for the start and stop of a worker.
 
 `Bootsteps` replaces Celery's *blueprint*, the object that creates, starts and stops a set of steps. Celery's built-in
-steps never run, because Orbit does their work, so requiring one of them only sets the order.
+steps never run, because Orbit does their work. A project's step may still require one, which then affects only the
+order of the steps.
 
 A project registers each step either for the worker or for the consumer, and the step's methods get that object as
-`parent`. So the controller has two `Bootsteps`, and calls `apply`, `start` and `stop` on each.
+`parent`. So the controller (`controller.py`), which stands in for Celery's worker, has two `Bootsteps`, and calls
+`apply`, `start` and `stop` on each.
 """
 
 import logging
@@ -28,7 +30,7 @@ from orbit_sdk.contrib.django.pooling import release_connections
 _log = logging.getLogger("orbit_sdk.celery")
 CHECK_ID = "orbit_celery.E013"  # the system check that reports unsupported bootsteps
 ADVICE = "A bootstep gets app, hostname and timer. Move other code to a signal such as worker_ready"
-TIMER_SECONDS_MAX = 0.5  # until the timer notices a new entry
+TIMER_SECONDS_MAX = 0.5  # until the timer notices a newly scheduled call
 
 
 @dataclass(eq=False)
@@ -124,15 +126,16 @@ def _refusing_on_error(kind: type[Step]) -> Iterator[None]:
 
 
 def run_timer(timer: Timer, stopping: threading.Event) -> None:
-    """Run the timer's entries when they are due, until `stopping` is set. This is a background job.
+    """Run the timer's scheduled calls when they are due, until `stopping` is set. This is a background job.
 
     The timer has no thread of its own, so steps can use it before the template process is forked.
     """
-    # kombu's timer yields forever: either an entry that is due, or the seconds until the next one, if there is any.
+    # kombu's timer yields forever: either a call that is due (`entry`), or the seconds until the next one, if there is
+    # any.
     for delay, entry in timer:
         if entry is not None:
             timer.apply_entry(entry)
-            release_connections()  # Close any database connection that the entry has opened, before the next wait.
+            release_connections()  # Close any database connection that the call has opened, before the next wait.
         pause = 0.0 if entry else min(delay or TIMER_SECONDS_MAX, TIMER_SECONDS_MAX)
         if stopping.wait(pause):
             return

@@ -1,8 +1,9 @@
 """Stores how a run of a Celery task ended, in one transaction: the delivery's state, the result and what follows.
 
-An attempt and the follower (`follower.py`) may try to end the same delivery at once. So the transaction begins with an
-update of the `Delivery` that takes effect only if the row has not changed since it was read. Only the process whose
-update succeeds stores Celery's result and sends the next tasks of the chain or chord.
+An attempt normally does this. The *follower* (`follower.py`) is a background job that does it after a cancel or a
+crash. Both may try to end the same delivery at once. So the transaction begins with an update of the `Delivery` that
+takes effect only if the row has not changed since it was read. Only the process whose update succeeds stores Celery's
+result and sends the next tasks of the chain or chord.
 
 An *errback* is a signature that Celery calls or sends after a failure.
 """
@@ -56,7 +57,7 @@ class Commit:
                 internals.holding_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
                 # A result backend that calls `close_old_connections()` would undo this transaction on every try.
                 internals.replaced(connection, close=lambda: None),
-                origins.continuing(self.delivery),  # New messages belong to this delivery's canvas.
+                origins.continuing(self.delivery),  # New messages inherit the delivery's `origin_at`.
             ):
                 self._tell_celery()
             # Celery catches some database errors. This raises if one of them has broken the transaction.
@@ -70,7 +71,8 @@ class Commit:
 
     def _tell_celery(self) -> None:
         """Write the chord counters, the messages and the result, after clearing the results that are in the way."""
-        if self.delivery.state == State.SUCCESS:  # Most backends refuse to overwrite a success.
+        # If this ending replaces a success, the old result is deleted, because most backends refuse to overwrite one.
+        if self.delivery.state == State.SUCCESS:
             forget_result(self.request.task, self.request.id)
         if self.ending.state in (State.FAILURE, State.REVOKED):
             self._forget_revoked_members()

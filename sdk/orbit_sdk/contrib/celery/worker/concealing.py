@@ -1,7 +1,8 @@
 """Masks a sensitive task's arguments in errors, logs and Celery's result backend, while the worker handles it.
 
-The sender has marked the message with its *secrecy*. SENSITIVE arguments are masked in all those places. HIDDEN ones,
-which the caller has only left out of `argsrepr` or `kwargsrepr`, are masked only in the worker's reports to Orbit.
+The sender has marked the message with its *secrecy*. It is SENSITIVE if the task has Orbit's option `sensitive`, and
+the arguments are then masked in all those places. It is HIDDEN if the caller has left arguments out of `argsrepr` or
+`kwargsrepr`, the texts that Celery shows for them. Those arguments are masked only in the worker's reports to Orbit.
 """
 
 import copy

@@ -104,7 +104,8 @@ class Controller(CeleryWorker):
     def running(self) -> Iterator[None]:
         """Start the worker's bootsteps, the template and the timer, and stop them after the block.
 
-        Enter it before Orbit starts a thread or guards a connection, because the template is forked here.
+        The template is forked here, which is unsafe once there are threads. So enter this before Orbit starts a thread,
+        and before `guard_connections`, which leads to one.
         """
         with ExitStack() as stack:
             self.on_start()
@@ -117,7 +118,8 @@ class Controller(CeleryWorker):
             self.blueprint.start(self, only=lambda step: not step.requires)
             self.start_processes(stack)
             self.blueprint.start(self)  # the remaining steps
-            # Building a tracer changes its task for a moment, so it must happen before threads run tasks.
+            # A *tracer* is Celery's wrapper around a task's function. Building one changes the task object for a
+            # moment, so all are built before threads run tasks.
             internals.build_tracers(self.app, self.hostname)
             stack.enter_context(in_background(partial(run_timer, self.timer)))
             yield
@@ -144,7 +146,7 @@ class Controller(CeleryWorker):
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
         """Surround the run of Orbit's worker: give it its pool, list it for pings, and send Celery's signals."""
         if self.has_children:
-            # The pool runs the handlers of this version, which are those of Celery tasks.
+            # Every Celery task has the handler version VERSION, so this gives the pool exactly the Celery tasks.
             worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
         self.presence = Presence(self.app, worker, client)
         draining = threading.Event()
@@ -183,7 +185,8 @@ class Controller(CeleryWorker):
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
-            # `losses.report` decides what Orbit is told if a child dies.
+            # `losses.report` decides what Orbit is told if a child dies. Under `celery worker`, a task that nothing
+            # would repeat or reconcile (a *plain* task) then fails, as it does in Celery.
             on_loss=partial(losses.report, self.app, fails_plain_tasks=self.has_celery_defaults),
         )
 

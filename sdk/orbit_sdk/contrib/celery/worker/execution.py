@@ -2,7 +2,7 @@
 
 `run_attempt` is the handler of every Celery task. It has four steps:
 
-1. It claims the message's `Delivery`, so that no earlier attempt can store an outcome any more.
+1. It records this attempt in the message's `Delivery` (`_claim`), so that no earlier attempt can store an outcome.
 2. It discards the task if that is revoked or expired, and makes it wait if it has come too early.
 3. It lets `runs.Run` call the function and store the *ending*: the delivery's new state, with an `outcome`, which is
    the result, the error or a reason.
@@ -46,7 +46,7 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
     with _waiting_out_errors(ctx):
         try:
             delivery = _claim(task, ctx, payload)
-        except Fail as failure:  # The follower logs only failures that have a delivery, so this one is logged here.
+        except Fail as failure:  # Without a delivery, the follower would never log this failure.
             if not failure.retryable:
                 records.failed_without_result(task.name, ctx.task.task_id, failure.message)
             raise
@@ -68,8 +68,9 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
         return _report(ctx, ending)
     _announce(request)
     run = Run(ctx, options, request, delivery)
-    # The function of `chord_unlock` sends its chord's body. `continuing` dates that message from the time when the
-    # chord was sent, so that the same revocations apply to it.
+    # Celery's built-in task `chord_unlock` polls until a chord's members have ended, and then sends the chord's final
+    # task, its *body*. `continuing` dates that message from the time when the chord was sent, so that the same
+    # revocations apply to it.
     sends_chord_body = task.name == CHORD_UNLOCK
     with origins.continuing(delivery) if sends_chord_body else nullcontext():
         ending = run.to_end()
@@ -139,7 +140,7 @@ def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
-    """Return whether a revoke or a purge applies to the task. A replay that was made after it is exempt."""
+    """Return whether a revoke or a purge applies to the task. It does not apply to a replay that was made later."""
     revoked_at = revocations.revoked_at(delivery, request.request_dict.get("stamps") or {})
     if revoked_at is None:
         return False

@@ -11,8 +11,9 @@ Each delivery's `check_at` says when it is next settled. A round of the follower
 2. It reads Orbit's event feed, and makes an urgent check due for each task that has ended without a stored success.
 3. If many tasks were canceled at once, it stores their results as a *batch*, through `mass_cancels.py`.
 
-Before it settles a delivery, a follower *claims* it by setting `check_at` to a time in the future. The claim lasts
-while the row has that exact value, so a new event ends it. If the follower dies, the check becomes due again.
+Before it settles a delivery, a follower *claims* it by setting `check_at` to a time in the future. This is not Orbit's
+claim of a task: it only keeps other followers away from the row. The claim lasts while the row has that exact value. A
+new event resets `check_at`, and so ends the claim. If the follower dies, the check becomes due again.
 """
 
 import logging
@@ -103,9 +104,11 @@ class Follower:
         has_more_checks = self._settle_due(stopping)
         is_behind = has_more_checks or bool(self._batches)
         event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
-        # While the relay delivers a mass cancel, new tasks wait behind it, so this job slows down to let it finish.
+        # While the relay delivers a mass cancel, new tasks wait in the outbox. This job then slows down, so that the
+        # relay finishes sooner.
         must_slow_down = bool(self._batches) and revocations.is_relay_behind()
-        # Reading events takes canceled tasks out of their queues, so it comes before the slow work of a batch.
+        # A canceled task counts in its queue's length until its event has been read. So the slow work of a batch waits
+        # until no events are left.
         has_read_all_events = event_count < PAGE_LIMIT_MAX
         if has_read_all_events:
             self._settle_batch()
@@ -180,7 +183,9 @@ class Follower:
             waiting = []
             for delivery in locked:
                 canceled_id = entry_by_reference[delivery.reference].task_id
-                # The delivery's task ID is "" until an attempt begins. After a replay, it is that of the replay.
+                # The delivery's task ID is "" until an attempt begins. After a replay, it is the replay's ID, and the
+                # cancel does not concern the delivery. A delivery that was already told of this cancel needs nothing.
+                # Any other that the batch cannot take must get a check of its own.
                 is_same_task = delivery.task_id in ("", canceled_id)
                 if is_same_task and delivery.state == State.WAITING and not delivery.has_ended:
                     waiting.append(delivery)
@@ -283,6 +288,7 @@ def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
 def _is_settled(canceled: Delivery) -> bool:
     """Return whether a canceled delivery needs no check before its task is pruned.
 
-    A delivery that stores a sensitive message does need checks. It must be deleted once Orbit has erased the payload.
+    A delivery that stores a sensitive message does need checks, because it must be deleted once Orbit has erased the
+    payload. The stored JSON of such a message contains the property name SECRECY.
     """
     return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

@@ -2,7 +2,8 @@
 
 This applies to a *plain* task, which nothing would repeat or reconcile, so that stopping it would only destroy its
 work. Once the lease has expired, Orbit makes the task UNKNOWN, and accepts only a success as a late report. Any other
-ending must be stored in the `Delivery`. The *follower*, a background job, reads it there and resolves the task.
+ending, such as a failure or a retry, must be stored in the `Delivery`. The *follower*, a background job, reads it there
+and resolves the task.
 """
 
 import json

@@ -130,7 +130,10 @@ class CeleryTasks:
         Follower(self._app, client).run(stopping)
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
-        """Return the queues of tasks that are running or postponed, which Orbit's READY tasks do not show."""
+        """Return the IDs of the queues with tasks that have begun and are unfinished, such as rate-limited ones.
+
+        The worker uses this to discover queues to serve, because the list of READY tasks does not show such tasks.
+        """
         started_rows = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
         queue_ids = set()  # A delivery has only its queue's name, so one task of each queue is fetched for the ID.
         for task_id in started_rows.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):
@@ -143,5 +146,8 @@ class CeleryTasks:
         Follower(self._app, client).catch_up()
 
     def wait_for_polls(self, client: OrbitClient) -> None:
-        """Let Celery's `chord_unlock` tasks see what has ended, before `--burst` exits."""
+        """Wait for the next run of Celery's `chord_unlock` tasks, before `--burst` exits.
+
+        Such a task polls until a chord's members have ended, and only then sends the chord's final task.
+        """
         chord_polls.wait_for_next(client)

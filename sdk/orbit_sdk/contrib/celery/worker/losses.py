@@ -27,7 +27,8 @@ from orbit_sdk.worker.running.pool import Loss, report_of_loss
 def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_tasks: bool) -> Report | None:
     """Return the report for an attempt whose child is lost, or None to let its lease expire.
 
-    - The task is postponed if it was not running, or if a shutdown interrupted it and it is safe to repeat.
+    - The task runs again after a short wait if it was not running, or if a shutdown interrupted it and it is safe to
+      repeat. The wait uses none of its retries.
     - With `fails_plain_tasks`, a task whose child has died fails with WORKER_LOST, as it does in Celery. That applies
       only to a *plain* task, which has no safe retry policy, no `atomic` and no `reconcile`.
     - Any other loss is reported as for a task of Orbit's own.
@@ -47,7 +48,8 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
         short_wait = postponed(ctx, message)  # the exception with which a handler asks to run again later
         return report_of_exception(short_wait, asked_to_stop=False, with_traceback=False)
     fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
-    # If the worker had lost the attempt's lease, the child's death counts as a consequence, and is not reported.
+    # If the attempt's lease is already lost, the child's death is taken to be a consequence of that. The task then does
+    # not fail with WORKER_LOST.
     if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)

@@ -1,6 +1,8 @@
-"""Stores Celery's results for a batch of canceled tasks. The follower (`follower.py`) calls it.
+"""Stores Celery's results for a batch of canceled tasks.
 
-Settling each task alone would take a request to Orbit and a transaction. A batch instead reads the messages from the
+The *follower* (`follower.py`) calls it. That is the background job that tells Celery how tasks have ended in Orbit.
+
+Storing each result alone would take a request to Orbit and a transaction. A batch instead reads the messages from the
 outbox, stores many results per transaction, and sends `task_revoked` after each commit.
 
 A task in a *canvas* (a chain or a chord) is the exception, and ends in a transaction of its own.
@@ -34,8 +36,9 @@ RESULTS_PER_TRANSACTION = 50
 def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
     """End the waiting deliveries of these outbox entries as REVOKED, and send `task_revoked` for each.
 
-    The follower has claimed the deliveries by setting their `check_at` to the time `claim`. A delivery whose `check_at`
-    has changed since then is skipped. Errors of the result backend pass through.
+    The follower has *claimed* the deliveries for this batch, by setting their `check_at` to the time `claim`. If a
+    delivery has another `check_at` now, something else has happened to its task, and it is skipped. Errors of the
+    result backend pass through.
     """
     _Batch(app, client, entry_ids, claim).settle()
 
@@ -51,8 +54,9 @@ class _Batch:
         sent = OutboxEntry.objects.using(self._connection.alias).filter(pk__in=entry_ids)
         columns = ("key", "task_id", "request", "created_at")
         rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
-        # After a restore of Orbit's database, the tasks that these endings send may already have run. They are
-        # submitted with a restore token, so that Orbit runs them only if that is safe.
+        # After a restore of Orbit's database, a task that a cancel causes to be sent, such as an errback, may already
+        # have run. It is submitted with a *restore token*, a mark that makes Orbit run it only if that is safe.
+        # `_finish` applies the token with `inheriting`.
         restored = RestoredEntries(client)
         self._restore_tokens = {
             reference: restored.token_of(row.request, row.created_at) for reference, row in rows.items()

@@ -249,7 +249,8 @@ class _Service(orbit.Command):
                 raise OrbitError(str(error)) from None
             raise
         finally:
-            # Tasks may have left threads and processes running. The deadline for waiting for them is the present.
+            # Tasks may have left threads and processes running, for which Python would wait at its exit. `at` is the
+            # deadline of that wait, and `elapsed()` is the current time, so they are given up almost at once.
             abandon_leftovers(at=elapsed(), status=forced_exit_status)
 
     def exit_status(self) -> int:

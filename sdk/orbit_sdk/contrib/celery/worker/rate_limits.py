@@ -3,9 +3,9 @@
 With the limit "6/m", one call may start every 10 seconds, which is the *interval*. The task's `RateLimit` row has the
 earliest time for the next call, `next_start`. Each call that starts moves that time on by one interval.
 
-A call that comes too early goes back to Orbit with a *turn*: a time at which to ask again. If three calls arrive
-together, the first starts, and the others get turns in 10 and 20 seconds. Turns are one interval apart, so that a
-backlog does not ask all at once. The row's `next_turn` is the next turn to give out.
+A call that comes too early goes back to Orbit with a *turn*: a time at which to ask again. (This is not the turn of a
+round robin.) If three calls arrive together, the first starts, and the others get turns in 10 and 20 seconds. Turns are
+one interval apart, so that a backlog does not ask all at once. The row's `next_turn` is the next turn to give out.
 
 A turn can prove later than necessary. A background job, `shorten_waits`, then has Orbit wake the calls earlier.
 """
@@ -39,7 +39,10 @@ ADVANCED_MANY = 100
 
 
 def take_start(task: Task) -> float | None:
-    """Return None once the calling attempt may start, which can take a short sleep. Otherwise return its turn."""
+    """Take the task's next start for the calling attempt, sleep until then, and return None.
+
+    If that start is more than SLEEP_SECONDS_MAX away, take nothing, and return the time at which to ask again.
+    """
     interval = _interval(task)
     if not interval:
         return None
@@ -56,7 +59,8 @@ def take_start(task: Task) -> float | None:
             row.update(next_turn=turn + interval)
             return turn
         was_idle = now > limit.next_start + LATE_SECONDS_MAX
-        # Starts have gone unused, so the calls that were given turns are gone. New turns need not queue behind theirs.
+        # If the task was idle, nobody came for the turns that were given out, so those calls are gone. `next_turn` is
+        # then reset, so that new calls do not wait behind them. Otherwise the turns still count, and it stays.
         next_turn = min(limit.next_turn, now) if was_idle else limit.next_turn
         row.update(next_start=start + interval, next_turn=next_turn)
     time.sleep(max(0.0, start - time.time()))
@@ -92,7 +96,7 @@ def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) 
     """Ask Orbit to move the task's waiting calls up to the next free starts. Return how many it has moved."""
     interval, now = _interval(task), time.time()
     start = _next_start(limit, interval, now)
-    if 0 <= now - limit.next_start < LATE_SECONDS_MAX:  # A task is probably on its way to this start.
+    if 0 <= now - limit.next_start < LATE_SECONDS_MAX:  # A call is probably about to take this start, so skip it.
         start += interval
     request = {
         "queue_ids": worker.queue_ids,

@@ -3,8 +3,9 @@
 The tracer is Celery's wrapper around a task's function, which stores the result and calls the hooks. For a revoke, a
 hard time limit or a lost worker, `revoke` and `fail` do that instead.
 
-`@concealed` masks a task's sensitive arguments in whatever the decorated function logs or stores. A `Commit` writes the
-delivery and Celery's result in one transaction, unless the delivery's row has changed since it was read.
+A request's *canvas* is what follows its task: the rest of a chain, a chord and callbacks. `@concealed` masks a task's
+sensitive arguments in whatever the decorated function logs or stores. A `Commit` writes the delivery and Celery's
+result in one transaction, unless the delivery's row has changed since it was read.
 """
 
 from contextlib import suppress

@@ -1,8 +1,11 @@
 """Converts a task's return value to Orbit's copy of it, from which Celery's backend can be updated after a crash.
 
-A JSON value within Orbit's limits is stored as it is. Anything else is an object whose only member is `__celery__`. It
-has the serialized value in base64, or a *note* that says why the value was omitted, or "ignored" if the task raised
-`Ignore`.
+A JSON value within Orbit's limits is stored as it is. Anything else is an object whose only member is `__celery__`.
+That member, the *mark*, has one of three values:
+
+- The serialized value in base64, with its content type.
+- A *note*, `{"omitted": reason}`, if the value is too large or cannot be serialized.
+- The text "ignored", if the task raised `Ignore`.
 """
 
 import base64

@@ -119,7 +119,7 @@ class Run(Trace):
         def call() -> object:
             try:
                 value = function()
-            except Ignore:  # This is how `replace()` ends, so the work counts.
+            except Ignore:  # `replace()` ends with this, so the transaction must still commit.
                 result = results.IGNORED
             else:
                 result = results.stored(self._request, value)

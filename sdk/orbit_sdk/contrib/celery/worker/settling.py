@@ -1,7 +1,8 @@
 """Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision.
 
-In those cases, no attempt has stored the final result. The follower (`follower.py`) runs a `Settlement` for each
-`Delivery` that is due for a check. The settlement looks up the delivery's task, and acts on what it finds:
+In those cases, no attempt has stored the final result. A background job, the *follower* (`follower.py`), runs a
+`Settlement` for each `Delivery` that is due for a check. The settlement looks up the delivery's task, and acts on what
+it finds:
 
 - The call has not left the outbox. If it was canceled or refused there, Celery is told so.
 - The task was replayed. The delivery is reopened for the replay.
@@ -86,7 +87,8 @@ class Settlement:
         """
         delivery = self._delivery
         next_check = self._compare()
-        # For a finished delivery, ROUTINE means that its task is missing from Orbit, or has not ended there.
+        # No more changes are expected in two cases. AFTER_RETENTION means that the task has ended. ROUTINE for a
+        # delivery that has ended means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         is_finished = next_check is NextCheck.AFTER_RETENTION or has_lost_task
         if is_finished and erasure.holds_secrets(delivery):
@@ -101,8 +103,9 @@ class Settlement:
             return self._settle_unsent(entry)
         # A restore can give the task a new ID, but its reference stays.
         task = self._find(delivery.task_id) or self._find(delivery.reference)
-        # The second case: task A was replayed as B, the delivery has moved to B, and B has been pruned. The reference
-        # then finds A, whose old outcome must not be told to Celery.
+        # The delivery is an *orphan* if Orbit no longer has its task. That is also so if task A was replayed as B, the
+        # delivery has moved to B, and B has been pruned. The reference then finds A, whose old outcome must not be told
+        # to Celery.
         if task is None or task.replayed_as == delivery.task_id:
             is_old_orphan = time.time() > delivery.starts_at + ORPHAN_SECONDS
             return NextCheck.NEVER if is_old_orphan else NextCheck.ROUTINE
@@ -118,8 +121,9 @@ class Settlement:
             self._resolve_unknown(task)
         if not task.ended:
             return NextCheck.ROUTINE
-        # After a restore of Orbit's database, the tasks that this ending sends may already have run. They are submitted
-        # with a restore token, so that Orbit runs them only if that is safe.
+        # After a restore of Orbit's database, the tasks that this ending sends, such as the rest of a chain, may
+        # already have run. `inheriting` gives them this task's *restore token*, a mark that makes Orbit run them only
+        # if that is safe.
         with inheriting(restore_token_of(task)):
             return self._settle_ended(task)
 

@@ -8,7 +8,8 @@ appear in `inspect().active()`, and the log names a task whose hooks overrun its
 its `_Watch` as the attempt's *overseer*: an object that the worker calls several times a second until the attempt ends.
 Those calls keep the copy on the worker's list.
 
-After an upgrade in place, an older worker imports this module to read a spawned child's `_Watch`.
+The copy is pickled. So if the SDK's files are upgraded under a running worker, that older worker imports this module to
+read the `_Watch` of a newly spawned child.
 """
 
 import logging

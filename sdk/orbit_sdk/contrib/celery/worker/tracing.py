@@ -163,8 +163,8 @@ class Trace(abc.ABC):
             deferred = self._own
         else:
             return False
-        # A message that calls the same task loses its unique key. It could otherwise join the task that is now ending,
-        # and so never run.
+        # A message that calls the same task loses its unique key. The task that is now ending may still have that key,
+        # so Orbit would take the message for a duplicate, and it would never run.
         if outgoing.task.handler == self._request.type:
             outgoing = replace(outgoing, task=replace(outgoing.task, unique_key=None))
         deferred.append(outgoing)
@@ -181,7 +181,11 @@ class Trace(abc.ABC):
             apply_chord(*args, **kwargs)
 
     def _is_own(self, outgoing: Outgoing) -> bool:
-        """Return whether the message is the task's retry or replacement. All messages of `chord_unlock` count too."""
+        """Return whether the message is the task's retry or replacement.
+
+        All messages of `chord_unlock` count too. That is Celery's built-in task that polls until a chord's members have
+        ended, and then sends the chord's final task.
+        """
         request, message = self._request, outgoing.message
         # `replace()` sends its tasks with a nesting level that is one higher than the current task's.
         is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)

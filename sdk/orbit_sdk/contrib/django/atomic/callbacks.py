@@ -79,7 +79,8 @@ class Callbacks:
                     self._after_commit.append(partial(self._call_late, callback))
                     if not follows_late_callback and not _is_orbits_bookkeeping(callback):
                         follows_late_callback = True
-                # A TestCase runs no commit hooks, so postponed rows might never be released there.
+                # An early callback after a late one is postponed. The exception is a TestCase, which runs no commit
+                # hooks, so that postponed rows might never be released there.
                 elif follows_late_callback and runs_commit_hooks(connection):
                     # `add` runs the callback now, and postpones the rows that it writes.
                     self._postponed.add(partial(self._call_early, callback))
@@ -124,7 +125,11 @@ class Callbacks:
             self._ctx.log.warning(_CAN_BE_LOST, getattr(function, "__qualname__", type(function).__name__))
 
     def _call(self, callback: Callback) -> None:
-        """Run a callback. Its calls keep the task's tenant, although the middleware that activates it has ended."""
+        """Run a callback.
+
+        With the option CURRENT_TENANT, the task's middleware activates one of the project's tenants, but it has ended
+        by now. The tasks that the callback enqueues still get that tenant.
+        """
         with defaulting_to_tenant_in(self._ctx.task.tags):
             callback()
 

@@ -131,7 +131,8 @@ class _Completion:
         with transaction.atomic(self._alias):
             record = lock_record(self._connection, new)  # It inserts `new` if no record has its key.
             # Once Orbit has forgotten an idempotency key, a caller can use it for new work, which gets the same record
-            # key. The old result must not count for that work, so a new record replaces it.
+            # key. Its origin time is then at least KEY_REUSE_SECONDS away from the record's. The old result must not
+            # count for the new work, so a new record replaces it.
             is_of_other_work = abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS
             if is_of_other_work:
                 new.save(using=self._alias)
@@ -149,7 +150,8 @@ class _Completion:
             if not may_be_outage_or_missing_table and not refuses_writes(error):
                 raise
             if not is_temporary(self._connection, error):
-                # The error stands unless the table is missing. In a broken transaction, that cannot be checked.
+                # A missing table gets a clearer error. The original error is raised if the table exists
+                # (`has_records`), or if the transaction is broken, so that no query can check.
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error

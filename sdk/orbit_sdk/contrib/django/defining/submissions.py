@@ -5,8 +5,8 @@ report a conflict unless both submissions are equal. But the same `enqueue()` do
 and the caller must not get a conflict for a difference that it has not made. There are two kinds:
 
 - One call has several *forms*. Its payload has an `id` only if it went through the outbox. Also, Django's priority is
-  converted to a level in Orbit, and the result depends on the SDK's version and on whether the process knew the
-  namespace's policy. `other_forms` lists the alternatives, so that each can be tried.
+  converted to Orbit's priority, its *level*. The level depends on the SDK's version, and on whether the process knew
+  the namespace's priority policy (AGED or STRICT). `other_forms` lists the alternatives, so that each can be tried.
 - A deploy between the two calls may have renamed the task or changed its options. `definition_of` collects what is
   needed to allow for that.
 

@@ -77,7 +77,8 @@ class OrbitTaskExpired(Exception):
 class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
     """A task whose fields can be loaded on first access, like the deferred fields of a model.
 
-    `DeferredFields` needs the slot below. It is declared in this base class so that it is no field of the dataclass.
+    `DeferredFields` needs the slot below. A dataclass with `slots=True` has slots only for its fields, so this base
+    class declares it.
     """
 
     __slots__ = ("_load_deferred",)
@@ -284,6 +285,7 @@ def as_invalid_task(task: DjangoTask) -> Iterator[None]:
         raise InvalidTaskError(f"{name}: {error}") from error.__cause__
 
 
-# Pickles and errors contain the public path, which every version of the SDK can import.
+# Pickles and stored errors name these objects by their `__module__`. It is set to the public module, which every
+# version of the SDK can import.
 for _stored in (OrbitTask, OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed, _unpickle_task):
     _stored.__module__ = "orbit_sdk.contrib.django.tasks"

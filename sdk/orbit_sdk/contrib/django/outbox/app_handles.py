@@ -72,8 +72,9 @@ class OutboxHandle(TaskHandle[Any]):
         except outbox.OutboxConflict as conflict:
             if conflict.entry is None:  # The key is taken by an entry of another destination.
                 raise
-            # `definition` tells the options of the task's decorator from those of this call. A deploy may have changed
-            # the decorator since the first call, so the conflict is raised again only if the calls differ otherwise.
+            # The earlier entry has other content. But a deploy may have changed the task's decorator since then, which
+            # is no conflict. `definition` says which options this call has set itself, and `require_same_call` raises
+            # again only if the calls differ by more than the decorator.
             outbox.require_same_call(conflict.entry, [task], definition)
             created = False
         return cls(app, outbox.reference_of(entry_key), deduplicated=not created)

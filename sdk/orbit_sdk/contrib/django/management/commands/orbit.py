@@ -188,8 +188,8 @@ class Command(ServiceCommand):
     def _should_reload(self, options: dict[str, Any]) -> bool:
         """Whether to start the server of NODE and restart the worker whenever the code changes.
 
-        Not with `--health-addr`: health checks mark a deployment, and the process that starts the server must answer
-        them.
+        That is only for development. `--health-addr` shows that this is a deployment even with DEBUG. Besides, the
+        process that starts the server must answer the health checks, which a reloading parent does not do.
         """
         is_program = is_from_command_line(self)
         is_development = settings.DEBUG and is_program and not options["health_addr"] and not options["burst"]
@@ -199,7 +199,8 @@ class Command(ServiceCommand):
         """Start the server of NODE, and run this command again in a child process."""
         guard_connections()  # It keeps database statements from hanging.
         with production_node(alias, report):
-            # The child has its own session, so it gets no SIGHUP from a closing terminal. This process must stop it.
+            # The child has its own POSIX session, so it gets no SIGHUP from a closing terminal. This process must stop
+            # it instead, unless SIGHUP is ignored, as under `nohup`.
             if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
                 _treat_sighup_as_sigterm()
             status = run_reloading(command_line(), project_folder(), {}, is_service=True)
@@ -236,7 +237,8 @@ class Command(ServiceCommand):
         if notice:
             self._warn(notice)
         folder, credentials = connection.development_folder(), connection.development_credentials()
-        # The server and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
+        # The server and the worker run in POSIX sessions of their own, so this process must stop them on SIGTERM or
+        # SIGHUP.
         _treat_sighup_as_sigterm()
         if not credentials.exists():
             self._report(f"creating a development node in {folder}")

@@ -83,7 +83,7 @@ class Command(ServiceCommand):
                 with own_statements():  # It limits the time of each statement.
                     self._send_due(relay, retention, signals)
             else:
-                # a job that tries a new connection after trouble with the database
+                # This job ends the command if its settings no longer lead to a usable database, so that it restarts.
                 watch = DatabaseWatch(options["database"])
                 self._keep_sending(relay, watch, options["interval"], retention, health, signals)
 
@@ -114,8 +114,9 @@ class Command(ServiceCommand):
         while not signals:
             outcome = relay.run_once()
             self._report(outcome)
-            has_made_progress = outcome.seen != outcome.later  # `later` counts the entries left for a retry.
-            # A round also erases the arguments of some sensitive entries.
+            has_made_progress = outcome.seen != outcome.later  # Of the rows `seen`, `later` are still pending.
+            # A round also erases the arguments of some sensitive entries, so the loop goes on while any of those
+            # remain.
             if not has_made_progress and not outcome.has_more_to_erase:
                 break
         while retention is not None and not signals:

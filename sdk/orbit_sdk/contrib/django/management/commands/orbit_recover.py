@@ -4,8 +4,9 @@ A restored Orbit database lacks the tasks that were accepted after the backup, b
 This command exports those entries to files, from which the server recovers the tasks. If the project runs its own
 server (a *node*, from the NODE option), the command passes the files on itself. Otherwise `--export` writes one file.
 
-Orbit refuses a project database that looks like a copy, and a restored database looks like one. After a recovery, the
-command therefore tells the `ProjectGuard` to accept it.
+Orbit refuses a project database that looks like a copy, because a copy of production would send production's tasks
+again. A restored database looks like a copy too. After a recovery, the command therefore tells the `ProjectGuard` to
+accept it.
 
 `alias` names a backend in TASKS, and `using` names the outbox's database.
 """
@@ -155,8 +156,8 @@ def _entries(using: str, destination: str) -> Iterator[ExportedEntry]:
     while page := list(entries.filter(pk__gt=last_id).order_by("pk")[:PAGE_ENTRIES]):
         for entry in page:
             enqueued_at = entry.created_at.astimezone(UTC).isoformat()
-            # Before 1.6, an entry's delay and deadline counted from its acceptance. The form of the hash shows such an
-            # entry.
+            # An entry's delay and deadline count from when it was enqueued. Before 1.6, they counted from when Orbit
+            # accepted it. Those releases also computed `fairness_hash` differently, which identifies their entries.
             from_acceptance = counts_from_acceptance(entry.fairness_hash)
             yield ExportedEntry(entry.key, entry.request, entry.task_id, enqueued_at, from_acceptance)
         last_id = page[-1].pk

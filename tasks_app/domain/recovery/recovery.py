@@ -95,16 +95,16 @@ def resume() -> int:
     """Resumes the queues that a recovery has paused, and returns their number. Raises FailedPrecondition."""
     if DatabaseIdentity.objects.filter(recovering_since__isnull=False).exists():
         raise FailedPrecondition("the recovery is unfinished; run orbit_recover without --resume first")
-    paused = list(held_queues())
+    paused_queues = list(held_queues())
     # A database that still looks like a copy has not been recovered since its restore.
-    if not paused or CopyGuard().is_copy():
+    if not paused_queues or CopyGuard().is_copy():
         raise FailedPrecondition(
             "there is no recovery to resume. If you have restored a backup and not yet recovered it, "
             "do not start Orbit: run orbit_recover without --resume first"
         )
-    for queue in paused:
+    for queue in paused_queues:
         queues.resume(operator_of(queue.namespace_id), queue.queue_id, actor=ACTOR)
-    return len(paused)
+    return len(paused_queues)
 
 
 def held_queues() -> QuerySet[Queue]:

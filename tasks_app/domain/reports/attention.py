@@ -78,7 +78,7 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
     can be days earlier. Reading thousands of rows would be slow, so the times are approximate. The oldest is taken from
     the first `AGED_MAX` tasks of each namespace, and the newest ones from the last `AGED_MAX`.
     """
-    found: Counter[str] = Counter()
+    count_by_application: Counter[str] = Counter()
     oldest: list[int] = []
     latest: list[int] = []
     namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
@@ -95,12 +95,12 @@ def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSumm
                     (f"SELECT updated_at {needing} ORDER BY task_id DESC LIMIT {AGED_MAX}", params),
                 )
             if count:
-                found[application] += count
+                count_by_application[application] += count
             oldest += [at for (at,) in first_rows]
             latest += [at for (at,) in last_rows]
-    names = tuple(name for name, _count in found.most_common())
+    names = tuple(name for name, _count in count_by_application.most_common())
     return AttentionSummary(
-        min(found.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:]
+        min(count_by_application.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:]
     )
 
 
@@ -141,15 +141,21 @@ def late(tenants: Tenants = None) -> AttentionSummary:
     Maintenance runs every second. It is late if a task, deadline, lease or plan has been due for `LATE_SECONDS`.
     """
     with reading() as tx:
-        before = tx.now_us - LATE_SECONDS * US_PER_SECOND
-        # `since` maps each application with overdue work to the time at which the oldest of it was due.
-        since = dict(due_by_application(tx, before))
-    plans = Plan.objects.filter(next_fire_at__lte=before).values_list("namespace__application_id")
+        due_by = tx.now_us - LATE_SECONDS * US_PER_SECOND
+        # By application ID, the time at which its oldest overdue work was due.
+        overdue_since = dict(due_by_application(tx, due_by))
+    plans = Plan.objects.filter(next_fire_at__lte=due_by).values_list("namespace__application_id")
     for application_id, at in plans.annotate(Min("next_fire_at")):
-        since[application_id] = min(from_datetime(at), since.get(application_id, from_datetime(at)))
-    names = dict(Application.objects.values_list("application_id", "name")) if since else {}
-    found = sorted((at, names[late_id]) for late_id, at in since.items() if tenants is None or late_id in tenants)
-    return AttentionSummary(len(found), found[0][0] if found else None, tuple(name for _since, name in found))
+        overdue_since[application_id] = min(from_datetime(at), overdue_since.get(application_id, from_datetime(at)))
+    names = dict(Application.objects.values_list("application_id", "name")) if overdue_since else {}
+    late_applications = sorted(
+        (at, names[late_id]) for late_id, at in overdue_since.items() if tenants is None or late_id in tenants
+    )
+    return AttentionSummary(
+        len(late_applications),
+        late_applications[0][0] if late_applications else None,
+        tuple(name for _since, name in late_applications),
+    )
 
 
 def failing_webhooks(tenants: Tenants = None) -> AttentionSummary:
@@ -169,9 +175,9 @@ def silent_nodes(tenants: Tenants = None) -> AttentionSummary:
 
 def _summarize(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> AttentionSummary:
     """Summarizes the rows. `since` is the column with the start time; the oldest items are listed first."""
-    found = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
-    oldest_at = from_datetime(found[0][0]) if found else None
-    return AttentionSummary(len(found), oldest_at, tuple(" / ".join(names) for _since, *names in found))
+    oldest_first = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
+    oldest_at = from_datetime(oldest_first[0][0]) if oldest_first else None
+    return AttentionSummary(len(oldest_first), oldest_at, tuple(" / ".join(names) for _since, *names in oldest_first))
 
 
 # -- backlog
@@ -217,11 +223,10 @@ def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
 def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
     """Returns the queue's tiers, highest priority first. `rows_max` limits how many index entries are read."""
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
-    # `found` maps each priority to the number of its due tasks and their oldest `available_at`.
-    found = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
-    starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(found))
+    backlog_by_priority = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
+    starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(backlog_by_priority))
     tiers = []
-    for priority, (waiting, oldest_at) in found.items():
+    for priority, (waiting, oldest_at) in backlog_by_priority.items():
         waited_us = max(0, tx.now_us - oldest_at)
         tiers.append(Tier(*names, priority, waiting, waited_us / US_PER_SECOND, priority in starved))
     return tiers
@@ -241,7 +246,7 @@ def starving(tenants: Tenants = None) -> AttentionSummary:
     Only the front of a long queue is read, so that the dashboard stays fast when a backlog builds up.
     """
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
-    found: list[tuple[int, str]] = []
+    starved: list[tuple[int, str]] = []
     is_minimum = False
     with reading() as tx:
         for queue_id, unfinished, policy, *name in queues.values_list(
@@ -253,10 +258,10 @@ def starving(tenants: Tenants = None) -> AttentionSummary:
                 is_minimum |= policy == Policy.AGED
             else:
                 oldest = statistics.oldest_of(statistics.backlog(tx, queue_id, tx.now_us))
-            found += [(oldest[priority], " / ".join(name)) for priority in starving_priorities(tx, queue_id, oldest)]
-    found.sort()
-    names = tuple(dict.fromkeys(name for _at, name in found))
-    return AttentionSummary(len(found), found[0][0] if found else None, names, is_minimum=is_minimum)
+            starved += [(oldest[priority], " / ".join(name)) for priority in starving_priorities(tx, queue_id, oldest)]
+    starved.sort()
+    names = tuple(dict.fromkeys(name for _at, name in starved))
+    return AttentionSummary(len(starved), starved[0][0] if starved else None, names, is_minimum=is_minimum)
 
 
 # -- dead letters

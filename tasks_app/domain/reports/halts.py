@@ -52,12 +52,12 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
         at, head_id = after
         halted = halted.filter(Q(halted_at__gt=at) | Q(halted_at=at, head_id__gt=head_id))
     rows = list(halted[: limit + 1])
-    found = with_counts(rows[:limit])
+    halts = with_counts(rows[:limit])
     if len(rows) <= limit:
-        return found, None
-    last_read = rows[limit - 1]  # `found` lacks a sequence that has ended since, so it may even be empty.
+        return halts, None
+    last_read = rows[limit - 1]  # `halts` lacks a sequence that has ended since, so it may even be empty.
     assert last_read.halted_at is not None
-    return found, (from_datetime(last_read.halted_at), last_read.head_id)
+    return halts, (from_datetime(last_read.halted_at), last_read.head_id)
 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
@@ -87,12 +87,12 @@ def _places(sequence_ids: Iterable[str]) -> QuerySet[SequencePlace]:
 def halted_sequences(tenants: Tenants = None) -> AttentionSummary:
     """Summarizes the halted sequences, with their keys as names. Counts stop just above `COUNTED_MAX`."""
     halted = of_tenants(tenants)
-    found = list(halted.values_list("halted_at", "sequence_key")[: COUNTED_MAX + 1])
-    if not found:
+    times_and_keys = list(halted.values_list("halted_at", "sequence_key")[: COUNTED_MAX + 1])
+    if not times_and_keys:
         return AttentionSummary(0, None)
     waiting = count_waiting(halted, at_most=COUNTED_MAX + 1)
-    oldest_at = min(from_datetime(at) for at, _key in found if at is not None)
-    return AttentionSummary(len(found), oldest_at, tuple(key for _at, key in found), waiting=waiting)
+    oldest_at = min(from_datetime(at) for at, _key in times_and_keys if at is not None)
+    return AttentionSummary(len(times_and_keys), oldest_at, tuple(key for _at, key in times_and_keys), waiting=waiting)
 
 
 def waiting_tasks() -> AttentionSummary:

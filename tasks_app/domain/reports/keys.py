@@ -72,13 +72,13 @@ def page(
         has_tasks = report.ready or report.running
         is_listed = has_tasks or _with_settings_or_hold(queue_id).filter(fairness_key=only).exists()
         return [report] if is_listed else [], None
-    later = _with_settings_or_hold(queue_id).filter(fairness_key__gt=after or "").order_by("fairness_key")
+    later_stored_keys = _with_settings_or_hold(queue_id).filter(fairness_key__gt=after or "").order_by("fairness_key")
     # Each source supplies more keys than fit, so the first `limit` of their union have no gaps.
-    found = set(later.values_list("fairness_key", flat=True)[: limit + 1])
+    keys_of_both_sources = set(later_stored_keys.values_list("fairness_key", flat=True)[: limit + 1])
     with reading() as tx:
         for state in _ACTIVE:
-            found.update(_keys_in_state(tx, queue_id, state, after=after or "", count=limit + 1))
-    keys = sorted(found)
+            keys_of_both_sources.update(_keys_in_state(tx, queue_id, state, after=after or "", count=limit + 1))
+    keys = sorted(keys_of_both_sources)
     return of_keys(queue_id, keys[:limit]), keys[limit - 1] if len(keys) > limit else None
 
 

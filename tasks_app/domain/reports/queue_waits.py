@@ -38,7 +38,7 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
     """
     if not queues:
         return {}
-    found, queue_ids = {}, [queue.pk for queue in queues]
+    waits_by_queue, queue_ids = {}, [queue.pk for queue in queues]
     with reading() as tx:
         now_us = tx.now_us
         all_ready = _count(tx, queue_ids, "state = 'READY'")
@@ -53,13 +53,13 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
                 # `longest_waits` reads each handler's first tasks, and returns the oldest time by priority.
                 times += statistics.longest_waits(tx, queue.pk, now_us).values()
             due = ready.tasks + waking.tasks
-            found[queue.pk] = QueueWaits(
+            waits_by_queue[queue.pk] = QueueWaits(
                 due=min(due, COUNTED_MAX),
                 longest_wait_us=max(0, now_us - min(times)) if times else None,
                 is_minimum=due > COUNTED_MAX or queue.application_id in truncated_applications,
                 retrying=retrying.tasks,
             )
-    return found
+    return waits_by_queue
 
 
 def count_retrying(queue_ids: Sequence[str]) -> int:

@@ -108,15 +108,15 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
     for state, _, tasks in rows:
         by_state[state] += tasks
     backing_off = sum(tasks for _, lane, tasks in rows if lane == Lane.BACK_OFF)
-    found = _Count(by_state, backing_off, due)
+    fresh = _Count(by_state, backing_off, due)
     if sum(by_state.values()) > LONG_QUEUE:
         ended_at = time.monotonic()
-        found.seconds = ended_at - began_at
-        found.valid_until = ended_at + CACHE_FACTOR * found.seconds
-        _long_queues[queue_id, states] = found
+        fresh.seconds = ended_at - began_at
+        fresh.valid_until = ended_at + CACHE_FACTOR * fresh.seconds
+        _long_queues[queue_id, states] = fresh
     else:
         _long_queues.pop((queue_id, states), None)
-    return found
+    return fresh
 
 
 def _count_by_state_and_lane(tx: Tx, queue_id: str, states: Collection[str]) -> list[Any]:
@@ -143,8 +143,8 @@ def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
 
 def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) -> Backlog:
     """Counts the due tasks that no worker has claimed. Of the READY ones, at most `rows_max` are counted."""
-    found, _ = _backlog_and_ready(tx, queue_id, now_us, rows_max=rows_max)
-    return found
+    by_priority, _ = _backlog_and_ready(tx, queue_id, now_us, rows_max=rows_max)
+    return by_priority
 
 
 def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None) -> tuple[Backlog, int]:
@@ -153,9 +153,9 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
     One statement counts the READY tasks and the due SCHEDULED tasks. It groups them by tier and advantage, which
     together identify a priority (see `_priority_of`).
     """
-    to_claim, to_wake = (tx.dialect.force_index(name) for name in ("task_to_claim", "task_to_wake"))
+    claim_index, wake_index = (tx.dialect.force_index(name) for name in ("task_to_claim", "task_to_wake"))
     # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
-    ready_tasks = f"orbit_task{to_claim} WHERE queue_id = %s AND state = 'READY'"
+    ready_tasks = f"orbit_task{claim_index} WHERE queue_id = %s AND state = 'READY'"
     if rows_max is not None:
         ready_tasks = f"(SELECT tier, available_at, dispatch_at FROM {ready_tasks} LIMIT {rows_max}) line"
     rows = tx.rows(
@@ -164,7 +164,7 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
         f" 1 AS is_ready FROM {ready_tasks} GROUP BY tier, available_at - dispatch_at"
         " UNION ALL "
         "SELECT tier, available_at - dispatch_at, COUNT(*), MIN(available_at), 0"
-        f" FROM orbit_task{to_wake}"
+        f" FROM orbit_task{wake_index}"
         " WHERE application_id = (SELECT application_id FROM orbit_queue WHERE queue_id = %s) AND wake_at <= %s"
         f" AND {tx.dialect.filter_only('queue_id')} = %s AND state = 'SCHEDULED' AND available_at <= %s"
         f"{after_bookmark()} GROUP BY tier, available_at - dispatch_at) due GROUP BY tier, advantage",

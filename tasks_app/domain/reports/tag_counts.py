@@ -55,20 +55,20 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     shares = max(1, len(namespace_ids))
     entries_max, inspected_max = ENTRIES_MAX // shares, INSPECTED_MAX // shares
     with reading() as tx:
-        counted = _count_entries(tx, _seeks(namespace_ids, tag, states=()), entries_max + 1)
+        index_counts = _count_entries(tx, _seeks(namespace_ids, tag, states=()), entries_max + 1)
         # The seeks for a state always include the NOT_ENDED entries, so these cover the failed and unfinished tasks.
-        inspected = _inspect(tx, _seeks(namespace_ids, tag, states=[TaskState.FAILED]), inspected_max)
+        inspection_counts = _inspect(tx, _seeks(namespace_ids, tag, states=[TaskState.FAILED]), inspected_max)
 
-    entries: Counter[str] = Counter()
-    for final_state, count in counted:
-        entries[final_state] += min(count, entries_max)
-    partly_counted = {final_state for final_state, count in counted if count > entries_max}
-    partly_inspected = {final_state for final_state, count in counted if count > inspected_max}
+    by_final_state: Counter[str] = Counter()
+    for final_state, count in index_counts:
+        by_final_state[final_state] += min(count, entries_max)
+    over_count_limit = {final_state for final_state, count in index_counts if count > entries_max}
+    over_inspection_limit = {final_state for final_state, count in index_counts if count > inspected_max}
 
-    kinds: Counter[str] = Counter()
-    in_state = Counter({state.value: entries[state] for state in FINAL_STATES})
-    for final_state, kind, count in inspected:
-        kinds[kind] += count
+    by_kind: Counter[str] = Counter()
+    in_state = Counter({state.value: by_final_state[state] for state in FINAL_STATES})
+    for final_state, kind, count in inspection_counts:
+        by_kind[kind] += count
         # The index has not given the state of these tasks. That state can even be a final one, because a server before
         # 1.10.0 does not update the entry when a task ends.
         if final_state == NOT_ENDED:
@@ -76,13 +76,13 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
 
     def is_minimum(state: TaskState) -> bool:
         if state in FINAL_STATES:
-            return state in partly_counted
-        return NOT_ENDED in partly_inspected
+            return state in over_count_limit
+        return NOT_ENDED in over_inspection_limit
 
     return TagCounts(
-        total=Count(entries.total(), bool(partly_counted)),
-        retrying=Count(kinds[_RETRYING], NOT_ENDED in partly_inspected),
-        dead_letters=Count(kinds[_DEAD], TaskState.FAILED in partly_inspected),
+        total=Count(by_final_state.total(), bool(over_count_limit)),
+        retrying=Count(by_kind[_RETRYING], NOT_ENDED in over_inspection_limit),
+        dead_letters=Count(by_kind[_DEAD], TaskState.FAILED in over_inspection_limit),
         by_state={state: Count(in_state[state], is_minimum(state)) for state in TaskState},
     )
 

@@ -71,9 +71,9 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
     now = tx.now_us if now_us is None else now_us
     rows: dict[tuple[int, int, str, int], list[int]] = {}
     for (minute, queue_id, handler_ref), numbers in counted.items():
-        for span, kept in KEPT_SECONDS.items():
+        for span, kept_seconds in KEPT_SECONDS.items():
             began_at = minute - minute % (span * US_PER_SECOND)
-            if began_at < now - kept * US_PER_SECOND:
+            if began_at < now - kept_seconds * US_PER_SECOND:
                 continue
             sums = rows.setdefault((span, began_at, queue_id, handler_ref), [0] * len(numbers))
             for index, number in enumerate(numbers):
@@ -173,11 +173,11 @@ def overview(
     period: Period, *, by: str, tenants: Tenants = None, application_id: str | None = None, queue_id: str | None = None
 ) -> Overview:
     """Returns a period's completed spans, in total and by `application`, `queue` or `handler` (busiest first)."""
-    chosen, params = _queue_conditions(tenants, application_id, queue_id)
+    queue_conditions, params = _queue_conditions(tenants, application_id, queue_id)
     identity, name, join = _GROUPS[by]
     sums = ", ".join(f"SUM(t.{column})" for column in COUNTER_COLUMNS)
     source = "FROM orbit_throughput t JOIN orbit_queue q ON q.queue_id = t.queue_id"
-    where = f"WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s{chosen}"
+    where = f"WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s{queue_conditions}"
     span_us, hour_us = period.span_seconds * US_PER_SECOND, 3600 * US_PER_SECOND
     with reading() as tx:
         end = tx.now_us - tx.now_us % span_us

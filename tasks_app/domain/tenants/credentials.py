@@ -256,8 +256,10 @@ def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]], queue_ids: Collection[
     elif queue_ids is not None:
         scope = frozenset(queue_ids)
     else:
-        found = tx.rows("SELECT queue_id FROM orbit_credential_queue WHERE credential_id = %s", [row.credential_id])
-        scope = frozenset(queue_id for (queue_id,) in found)
+        scope_rows = tx.rows(
+            "SELECT queue_id FROM orbit_credential_queue WHERE credential_id = %s", [row.credential_id]
+        )
+        scope = frozenset(queue_id for (queue_id,) in scope_rows)
     return Principal(
         row.credential_id,
         row.namespace_id,
@@ -295,11 +297,11 @@ def issue_credential(
     Pass `credential_id` to avoid issuing two credentials for a repeated request: the second insert fails.
     The token is random unless the caller passes one.
     """
-    wanted = tuple(sorted(set(actions)))
-    for action in wanted:
+    sorted_actions = tuple(sorted(set(actions)))
+    for action in sorted_actions:
         if action not in Action.values:
             raise InvalidArgument.field("actions", f"{action} is not an action", allowed=sorted(Action.values))
-    if not wanted:
+    if not sorted_actions:
         raise InvalidArgument.field("actions", "must name at least one action")
     if len(name) > CREDENTIAL_NAME_LENGTH_MAX:
         reason = f"must be at most {CREDENTIAL_NAME_LENGTH_MAX} characters"
@@ -314,7 +316,7 @@ def issue_credential(
         name=name,
         token_digest=token_digest(token),
         token_prefix=token[:TOKEN_PREFIX_LENGTH],
-        actions=" ".join(wanted),
+        actions=" ".join(sorted_actions),
         all_queues=queue_ids is None,
         expires_at=None if expires_at is None else to_datetime(expires_at),
         created_at=to_datetime(tx.now_us),
@@ -325,9 +327,9 @@ def issue_credential(
     CredentialQueue.objects.bulk_create(
         CredentialQueue(credential_id=credential_id, queue_id=queue_id) for queue_id in sorted(scope)
     )
-    data = {"actions": wanted, "queues": "ALL" if queue_ids is None else list(queue_ids)}
+    data = {"actions": sorted_actions, "queues": "ALL" if queue_ids is None else list(queue_ids)}
     audit.write(tx, actor, "credential.issue", "credential", credential_id, namespace_id=namespace_id, data=data)
-    return IssuedCredential(credential_id, token, wanted)
+    return IssuedCredential(credential_id, token, sorted_actions)
 
 
 def _end_after(tx: Tx, seconds: int) -> int:

@@ -78,21 +78,21 @@ def objections_to_project(
     application: str, namespace: str, policy: str, tokens: Sequence[str], outbox: ProjectOutbox | None
 ) -> list[str]:
     """Every reason for which `set_up_project` would refuse. Changes nothing."""
-    found = []
+    objections = []
     if outbox is not None and (objection := objection_to_outbox(application, namespace, outbox, tokens)):
-        found.append(objection)
+        objections.append(objection)
     row = Namespace.objects.filter(application__name=application, name=namespace).first()
     if row is not None and row.policy != policy:
         command = f"manage.py orbit_server orbit_namespace set-policy {shlex.join([application, namespace, policy])}"
         advice = f'set OPTIONS["POLICY"] to it, or stop all workers and run `{command}`'
-        found.append(f"the namespace {namespace} has the policy {row.policy}; {advice}")
+        objections.append(f"the namespace {namespace} has the policy {row.policy}; {advice}")
     current = Credential.objects.filter(token_digest=token_digest(tokens[0])).first()
     if current is not None and (current.revoked_at is not None or current.rotated_to is not None):
-        found.append(
+        objections.append(
             f"the project's credential {current.credential_id} was revoked or rotated. "
             'To get a new one, change SECRET_KEY or set a new NODE["SECRET_KEY"]'
         )
-    return found
+    return objections
 
 
 def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:

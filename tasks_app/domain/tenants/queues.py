@@ -98,14 +98,16 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
         raise refusal
     data = {"name": settings.name, **values}
     named = Queue.objects.filter(namespace=namespace, name=settings.name)
-    if taken := named.first():
-        if taken.deleted_at is not None:
+    if namesake := named.first():
+        if namesake.deleted_at is not None:
             # The locked read checks again that the queue is deleted, in case another call has revived it.
             deleted = named.exclude(deleted_at=None).select_for_update().first()
             if deleted is not None:
                 revived = {**values, "paused": False, "pause_reason": None, "deleted_at": None}
                 return _write(tx, deleted, revived, "queue.create", actor=actor, data=data)
-        raise AlreadyExists.about("name", "is taken", "a queue with this name already exists", queue_id=taken.queue_id)
+        raise AlreadyExists.about(
+            "name", "is taken", "a queue with this name already exists", queue_id=namesake.queue_id
+        )
     queue = Queue.objects.create(
         queue_id=ids.new_id(tx.now_us),
         namespace=namespace,
@@ -148,10 +150,10 @@ def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Act
 
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
-        wanted: dict[str, Any] = {} if queue.paused else {"paused": True, "pause_reason": None}
+        changes: dict[str, Any] = {} if queue.paused else {"paused": True, "pause_reason": None}
         if reason is not None and reason != queue.pause_reason:
-            wanted["pause_reason"] = reason
-        return _write(tx, queue, wanted, "queue.pause", actor=actor, reason=reason)
+            changes["pause_reason"] = reason
+        return _write(tx, queue, changes, "queue.pause", actor=actor, reason=reason)
 
     return run_transaction(run)
 
@@ -161,8 +163,8 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
 
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
-        wanted = {"paused": False, "pause_reason": None} if queue.paused else {}
-        return _write(tx, queue, wanted, "queue.resume", actor=actor)
+        changes = {"paused": False, "pause_reason": None} if queue.paused else {}
+        return _write(tx, queue, changes, "queue.resume", actor=actor)
 
     return run_transaction(run)
 
@@ -282,6 +284,6 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
     queues = Queue.objects.filter(namespace_id=principal.namespace_id, deleted_at=None, queue_id__gt=after or "")
     if principal.queue_scope is not None:
         queues = queues.filter(queue_id__in=principal.queue_scope)
-    found = list(queues.order_by("queue_id")[: limit + 1])
-    continue_after = found[limit - 1].queue_id if len(found) > limit else None
-    return found[:limit], continue_after
+    rows = list(queues.order_by("queue_id")[: limit + 1])
+    continue_after = rows[limit - 1].queue_id if len(rows) > limit else None
+    return rows[:limit], continue_after

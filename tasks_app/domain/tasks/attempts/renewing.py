@@ -32,8 +32,8 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     tx = ledger.tx
     results: list[Result] = []
     renewed: set[str] = set()
-    reporting = {item.ref.task_id for item in items if item.percent is not None and item.with_event}
-    may_emit_progress = _below_progress_limit(tx, tasks.rows, reporting & tasks.rows.keys())
+    ids_with_progress_event = {item.ref.task_id for item in items if item.percent is not None and item.with_event}
+    may_emit_progress = _below_progress_limit(tx, tasks.rows, ids_with_progress_event & tasks.rows.keys())
     refused = [item.ref for item in items if _renewable(tx, tasks, item.ref) is None]
     # This records that the refused attempts still run, and returns the IDs of the few that need not stop: Celery tasks
     # that nothing would repeat or reconcile.
@@ -85,13 +85,13 @@ def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str
         return set()
     # IDs begin with their time, and `id_floor` is the lowest ID of a time, so comparing IDs compares times.
     index = tx.dialect.force_index("event_of_task")
-    found = tx.rows(
+    recent_events = tx.rows(
         f"SELECT task_id, event_id FROM orbit_event{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"
         " AND event_id > %s AND type = %s",
         [*sorted(task_ids), ids.id_floor(tx.now_us - settings.ORBIT.lease_ms * US_PER_MS), EventType.PROGRESS.value],
     )
     events: Counter[str] = Counter()
-    for task_id, event_id in found:
+    for task_id, event_id in recent_events:
         is_of_this_attempt = event_id > ids.id_floor(rows[task_id].started_at or 0)
         if is_of_this_attempt:
             events[task_id] += 1

@@ -186,12 +186,12 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
     too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
     results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in too_large) for item in items]
 
-    fitting = with_steps.keys() - too_large
-    if not fitting:
+    ids_with_fitting_steps = with_steps.keys() - too_large
+    if not ids_with_fitting_steps:
         return results
-    recorded = steps.for_workers(tx, fitting)
+    steps_by_task = steps.for_workers(tx, ids_with_fitting_steps)
     return [
-        replace(result, steps=recorded.get(item.ref.task_id, ())) if result.answer is Answer.STARTED else result
+        replace(result, steps=steps_by_task.get(item.ref.task_id, ())) if result.answer is Answer.STARTED else result
         for item, result in zip(items, results, strict=True)
     ]
 
@@ -327,12 +327,14 @@ def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
     if one has paused a fairness key or used up that key's limits.
     """
     tx = ledger.tx
-    spending = {queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent}
-    if spending and ledger.changed_queues:
+    queues_to_spend_from = {
+        queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent
+    }
+    if queues_to_spend_from and ledger.changed_queues:
         # Queues must be locked before applications. The last flush locks applications, and `_spend` then updates
         # queues. So all those queues are locked here, between the writes of the tasks and that last flush.
         ledger.flush(is_last=False)
-        queue_ids = sorted(spending | ledger.changed_queues)
+        queue_ids = sorted(queues_to_spend_from | ledger.changed_queues)
         queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"
         tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", queue_ids)
     ledger.flush()

@@ -81,10 +81,10 @@ class Order(NamedTuple):
 
     def covers(self, task: TaskView, enqueued_at: int) -> bool:
         """Whether this order cancels an arriving task."""
-        wanted = self.criteria
-        is_in_period = (wanted.enqueued_from or 0) <= enqueued_at < self.enqueued_before
-        has_wanted_state = wanted.states is None or task.state in wanted.states
-        return is_in_period and has_wanted_state and wanted.matches(task)
+        criteria = self.criteria
+        is_in_period = (criteria.enqueued_from or 0) <= enqueued_at < self.enqueued_before
+        has_wanted_state = criteria.states is None or task.state in criteria.states
+        return is_in_period and has_wanted_state and criteria.matches(task)
 
 
 def store(namespace_ids: Sequence[str], order: Order) -> None:

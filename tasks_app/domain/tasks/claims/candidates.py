@@ -135,14 +135,14 @@ def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Colle
     """Returns the first candidates of each queue that has capacity, in order. The `tried` tasks are left out."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
-    found = _read_queues_with_fairness_keys(ledger, seeks, capacity, tried)
+    candidates = _read_queues_with_fairness_keys(ledger, seeks, capacity, tried)
     plain_seeks = [seek for seek in seeks if seek.queue_id not in capacity.fairness.queues]
     if plain_seeks:
         extra = len(tried) + capacity.contention.spares
         rows = tx.rows(*ready_index.rows_query(tx, plain_seeks, capacity.remaining, capacity.urgent_left, extra))
         untried = [candidate for candidate in ready_index.candidates_of(rows) if candidate.task_id not in tried]
-        found += _first_of_each_queue(untried, capacity)
-    return sorted(found)
+        candidates += _first_of_each_queue(untried, capacity)
+    return sorted(candidates)
 
 
 def _read_queues_with_fairness_keys(
@@ -177,15 +177,15 @@ def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list
 
     Urgent tasks, which have a priority above 0 in a STRICT namespace, have their own limit and are counted apart.
     """
-    kept: list[Candidate] = []
+    first_candidates: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
     for candidate in found:
         group = (candidate.queue_id, candidate.is_urgent)
         cap = min(capacity.remaining, capacity.urgent_left) if candidate.is_urgent else capacity.remaining
         if counts[group] < cap + capacity.contention.spares:
             counts[group] += 1
-            kept.append(candidate)
-    return kept
+            first_candidates.append(candidate)
+    return first_candidates
 
 
 def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
@@ -222,10 +222,10 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
     The dispatcher uses it to check, with one query, the queues that idle workers had no time to poll.
     """
     bookmarks = index_bookmarks.current()
-    wanted = sorted(queue_ids)
+    ids_to_check = sorted(queue_ids)
     if bookmarks is not None:
-        wanted = [queue_id for queue_id in wanted if bookmarks.may_have_tasks(queue_id)]
-    if not wanted:
+        ids_to_check = [queue_id for queue_id in ids_to_check if bookmarks.may_have_tasks(queue_id)]
+    if not ids_to_check:
         return []
     with reading() as tx:
         index = tx.dialect.force_index("task_to_claim")
@@ -237,9 +237,9 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
         )
         sql = (
             "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
-            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND {HAS_FREE_PERMIT_SQL}"
+            f" WHERE q.queue_id IN ({dialect.placeholders(ids_to_check)}) AND {HAS_FREE_PERMIT_SQL}"
         )
         if bookmarks is None:
             sql += f" AND ({has_work})"
-        rows = tx.rows(sql, wanted)
+        rows = tx.rows(sql, ids_to_check)
     return [queue_id for (queue_id,) in rows]

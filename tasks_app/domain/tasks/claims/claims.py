@@ -90,8 +90,8 @@ def _claim_in(
             continue
         if round_number > 0:
             candidates = selection.read_again()
-        taken = selection.take(candidates)
-        if selection.is_complete_after(taken):
+        round_result = selection.take(candidates)
+        if selection.is_complete_after(round_result):
             break
     # The more tasks other claims had locked, the more extra candidates the next claim of these queues reads.
     lookahead.remember(request, len(capacity.contention.passed))

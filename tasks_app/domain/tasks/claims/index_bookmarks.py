@@ -91,18 +91,18 @@ class IndexBookmarks:
         with self._lock:
             self._placed = []
             # These tasks were announced before the scan, which therefore sees them.
-            covered = {queue_id: set(task_ids) for queue_id, task_ids in self._announced.items()}
+            announced_before_scan = {queue_id: set(task_ids) for queue_id, task_ids in self._announced.items()}
         with reading() as tx:
             rows = tx.rows(_first_rows_sql(tx))
         with self._lock:
             # The old bookmarks are updated only to learn which had to move back. New ones then replace them.
-            with_hidden_tasks = _include(self._starts, rows)
+            queues_with_missed_tasks = _include(self._starts, rows)
             starts: _Starts = {}
             _include(starts, [*rows, *self._placed])
             self._starts = starts
-            for queue_id, task_ids in covered.items():
+            for queue_id, task_ids in announced_before_scan.items():
                 self._announced[queue_id] -= task_ids
-        publish(*(Hint(HintKind.WORK_ADDED, queue_id=queue_id) for queue_id in with_hidden_tasks))
+        publish(*(Hint(HintKind.WORK_ADDED, queue_id=queue_id) for queue_id in queues_with_missed_tasks))
 
 
 def _scanned(previous: IndexBookmarks | None) -> IndexBookmarks:

@@ -61,9 +61,9 @@ def candidates(
         contenders, tasks, clock=first.clock, limit=with_spares.remaining, urgent_limit=with_spares.urgent_left
     )
     chosen_keys = [key for key, _ in chosen]
-    takeable = _stop_at_slow_key(capacity, queue_id, contenders, chosen_keys)
-    _note_next_start(capacity, first.backlogs, Counter(chosen_keys[:takeable]), ledger.tx.now_us)
-    del chosen[takeable + capacity.contention.spares :]
+    takeable_count = _stop_at_slow_key(capacity, queue_id, contenders, chosen_keys)
+    _note_next_start(capacity, first.backlogs, Counter(chosen_keys[:takeable_count]), ledger.tx.now_us)
+    del chosen[takeable_count + capacity.contention.spares :]
     return [candidate._replace(position=position) for position, (_, candidate) in enumerate(chosen)]
 
 
@@ -77,10 +77,10 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
     fairness.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
-    fitting = key_choice.until_slow_key(keys, slow, free_slots=fairness.free_slots)
-    fairness.before_slow_key = fitting
-    fairness.needs_free_slot = fitting < min(len(keys), capacity.remaining)
-    return fitting
+    takeable_count = key_choice.until_slow_key(keys, slow, free_slots=fairness.free_slots)
+    fairness.before_slow_key = takeable_count
+    fairness.needs_free_slot = takeable_count < min(len(keys), capacity.remaining)
+    return takeable_count
 
 
 def _with_spares(capacity: Capacity) -> Capacity:
@@ -117,9 +117,9 @@ def _read_keys_and_tasks(
         closed = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
-        wanted = _tasks_to_read(first, usable, contenders, capacity, with_spares)
+        tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
         per_tier = with_spares.remaining if capacity.contention.spares else 0  # Only spares can need a second read.
-        tasks, empty = yield from _read_tasks(tx, queue_id, wanted, tried, per_tier=per_tier)
+        tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
 
         # A row is stale if it is stored as open although its key is closed, or if it has no task.
@@ -197,19 +197,19 @@ def _read_tasks(
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()
     first_read = [(backlog, count + len(tried)) for backlog, count in wanted if count]
-    found = yield from read_first_tasks(tx, queue_id, first_read)
+    key_tasks = yield from read_first_tasks(tx, queue_id, first_read)
 
-    in_backlog = Counter((task.key, task.group) for task in found)
-    in_tier = Counter(task.group.tier for task in found)
+    in_backlog = Counter((task.key, task.group) for task in key_tasks)
+    in_tier = Counter(task.group.tier for task in key_tasks)
     second_read = []
     for backlog, count in wanted:
         missing = per_tier - in_tier[backlog.group.tier]
         may_have_more = in_backlog[backlog.key, backlog.group] >= count
         if missing > 0 and may_have_more:
             second_read.append((backlog, count + len(tried) + missing))
-    found += yield from read_first_tasks(tx, queue_id, second_read)
+    key_tasks += yield from read_first_tasks(tx, queue_id, second_read)
 
-    by_id = {task.candidate.task_id: task for task in found}  # The second read repeats tasks of the first.
+    by_id = {task.candidate.task_id: task for task in key_tasks}  # The second read repeats tasks of the first.
     for candidate, key, group in sorted(by_id.values()):
         if candidate.task_id not in tried:
             with_tasks.add((key, group))

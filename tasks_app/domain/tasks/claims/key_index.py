@@ -94,8 +94,10 @@ def read_first_keys(
     outdated = set(unwritten.keys)  # the keys whose stored rows lack deferred changes
     # A key that was just served should move back, but its row still has the old rank. Such a row can push a deserving
     # key beyond the query's limit, so the limit grows by one for each.
-    claimed = {key for key, change in changes.items() if change.claimed} | {turn.key for turn in unwritten.turns}
-    extra_rows += len(skipped) + len(claimed)
+    just_served_keys = {key for key, change in changes.items() if change.claimed} | {
+        turn.key for turn in unwritten.turns
+    }
+    extra_rows += len(skipped) + len(just_served_keys)
     skips_empty = _expects_empty_rows(queue_id, has_found_some=bool(skipped))
     queries = [
         _queue_query(tx, queue_id),
@@ -111,27 +113,29 @@ def read_first_keys(
     for _, key, count in chain(*counts):
         counted_slots[key] += count
     stored = yield from _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, counted_slots)
-    found = {(backlog.key, backlog.group): backlog for backlog in stored}
-    for backlog in _unwritten_backlogs(tx, queue_id, changes, found, clock):
-        found[backlog.key, backlog.group] = backlog
+    backlog_of = {(backlog.key, backlog.group): backlog for backlog in stored}
+    for backlog in _unwritten_backlogs(tx, queue_id, changes, backlog_of, clock):
+        backlog_of[backlog.key, backlog.group] = backlog
 
-    round_robin = _round_robin_of(found.values(), clock, keyless_turn)
+    round_robin = _round_robin_of(backlog_of.values(), clock, keyless_turn)
     round_robin.replay(unwritten.turns, tx.now_us)  # These turns are used up, but not written yet.
     ledger.keys.note_read(queue_id, round_robin)  # The turns of the tasks that are claimed continue from here.
     positions = round_robin.positions
-    for key_and_group, backlog in found.items():
+    for key_and_group, backlog in backlog_of.items():
         if backlog.key in outdated:
             position = positions[backlog.key]
-            found[key_and_group] = backlog._replace(turn=position.turn, turn_at=position.turn_at)
-    _reopen_due_keys(ledger, queue_id, found.values(), capacity)
+            backlog_of[key_and_group] = backlog._replace(turn=position.turn, turn_at=position.turn_at)
+    _reopen_due_keys(ledger, queue_id, backlog_of.values(), capacity)
 
-    served = {(seek.lane, seek.handler_ref) for seek in seeks}
-    unskipped = [backlog for key_and_group, backlog in found.items() if key_and_group not in skipped]
+    lanes_and_handlers = {(seek.lane, seek.handler_ref) for seek in seeks}
+    unskipped = [backlog for key_and_group, backlog in backlog_of.items() if key_and_group not in skipped]
     keyless_running += ledger.keyless_running_change(queue_id)
     return FirstKeys(
         clock=round_robin.clock,
         next_opens_at=next_opens_at,
-        backlogs=[backlog for backlog in unskipped if (backlog.group.lane, backlog.group.handler_ref) in served],
+        backlogs=[
+            backlog for backlog in unskipped if (backlog.group.lane, backlog.group.handler_ref) in lanes_and_handlers
+        ],
         keyless=Contender(None, weight=1, running=keyless_running, turn=positions[None].turn, turn_at=0),
         keyless_tasks=[task for task in ready_index.candidates_of(keyless_rows) if task.task_id not in tried],
     )
@@ -269,18 +273,22 @@ def _unwritten_backlogs(
     For example, a finish frees a resource key, and a task that waited for that key moves to the lane KEYED. The claim
     in the same transaction must see the task, although its fairness key may have no row for that lane yet.
     """
-    opened = [(key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED]
-    missing = [key_and_group for key_and_group in opened if key_and_group not in found]
+    keyed_groups = [
+        (key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED
+    ]
+    missing = [key_and_group for key_and_group in keyed_groups if key_and_group not in found]
     if not missing:
         return []
-    known = {backlog.key: backlog for backlog in found.values()}
-    unread_keys = {key for key, _ in missing} - known.keys()
+    model_by_key = {backlog.key: backlog for backlog in found.values()}
+    unread_keys = {key for key, _ in missing} - model_by_key.keys()
     for key, gate in key_gates.read(tx, queue_id, unread_keys).items():
         turn = key_choice.next_turn(clock, gate.weight)
         change = changes[key]
-        known[key] = Backlog(None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after_change(gate, change))
+        model_by_key[key] = Backlog(
+            None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after_change(gate, change)
+        )
     # All backlogs of a key have the same turn and gate, so any known one serves as the model for a missing one.
-    return [known[key]._replace(backlog_ref=None, group=group) for key, group in missing]
+    return [model_by_key[key]._replace(backlog_ref=None, group=group) for key, group in missing]
 
 
 def _after_change(gate: KeyGate, change: KeyChange | None) -> KeyGate:

@@ -84,8 +84,8 @@ class Selection:
 
     def read_again(self) -> list[Candidate]:
         """Returns the next candidates that the claim has neither tried nor passed."""
-        found = claim_candidates.read(self._ledger, self._seeks, self._capacity, self._tried)
-        return [candidate for candidate in found if candidate.task_id not in self._capacity.contention.passed]
+        candidates = claim_candidates.read(self._ledger, self._seeks, self._capacity, self._tried)
+        return [candidate for candidate in candidates if candidate.task_id not in self._capacity.contention.passed]
 
     def take(self, candidates: Sequence[Candidate]) -> Taken:
         """Chooses among the candidates, locks those tasks or their spares, and assigns them to the worker."""

@@ -67,11 +67,11 @@ def _query(tx: Tx, application_id: str, queue_ids: Collection[str]) -> Query:
 
 
 def _by_id(application_id: str, rows: Sequence[Sequence[Any]]) -> dict[str, Starts]:
-    found = {}
+    starts_by_id = {}
     for queue_id, reserved_in_queue, reserved_in_application, *gate_columns in rows:
         queue, application = gates_from(gate_columns)
         if queue.budget is not None:
-            found[queue_id] = Starts(queue.budget, reserved_in_queue)
+            starts_by_id[queue_id] = Starts(queue.budget, reserved_in_queue)
         if application.budget is not None:
-            found[application_id] = Starts(application.budget, reserved_in_application)
-    return found
+            starts_by_id[application_id] = Starts(application.budget, reserved_in_application)
+    return starts_by_id

@@ -102,12 +102,12 @@ def choose(
     chosen: list[TaskRow] = []
     for priority in sorted(priorities, reverse=True):
         may_take_normal = priority <= 0 or free_urgent_slots is None or free_urgent_slots > 0
-        pool = normal if may_take_normal and normal else urgent
-        if not pool or priority - pool[-1].priority < min_delta:
+        replaceable = normal if may_take_normal and normal else urgent
+        if not replaceable or priority - replaceable[-1].priority < min_delta:
             continue
-        if pool is normal and priority > 0 and free_urgent_slots is not None:
+        if replaceable is normal and priority > 0 and free_urgent_slots is not None:
             free_urgent_slots -= 1
-        chosen.append(pool.pop())
+        chosen.append(replaceable.pop())
     return chosen
 
 

@@ -59,14 +59,14 @@ def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> 
     For a task that asked to wait, `orbit_wait.until` is the end of the wait, which lies ahead. For a postponed task, it
     is the time at which the task was originally due. The query therefore selects the tasks whose `until` has passed.
     """
-    found = tx.rows(
+    task_rows = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"
         " WHERE t.queue_id = %s AND t.state = 'SCHEDULED' AND t.lane = %s AND t.handler_ref = %s"
         " AND (SELECT w.until FROM orbit_wait w WHERE w.task_id = t.task_id AND w.attempt = t.attempts) < %s"
         " ORDER BY t.tier, t.dispatch_at LIMIT %s",
         [queue_id, Lane.OPEN.value, handler_ref, tx.now_us, limit],
     )
-    return [_Postponed._make(row) for row in found]
+    return [_Postponed._make(row) for row in task_rows]
 
 
 def _reschedule(tx: Tx, due_times: dict[_Postponed, int]) -> int:

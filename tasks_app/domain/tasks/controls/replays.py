@@ -453,18 +453,18 @@ def _require_valid(principal: Principal, criteria: ReplayCriteria) -> None:
 
 def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
     """Returns the IDs of the oldest matching tasks. IDs begin with the acceptance time, so they give the order."""
-    wanted = Task.objects.filter(
+    tasks = Task.objects.filter(
         namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None
     )
     if criteria.states == {TaskState.FAILED}:  # These are the dead letters, which have an index in this order.
-        wanted = using_index(wanted.filter(attention="DEAD"), "task_needing_attention")
+        tasks = using_index(tasks.filter(attention="DEAD"), "task_needing_attention")
     else:
-        wanted = wanted.filter(state__in=sorted(criteria.states), superseded_by=None)
+        tasks = tasks.filter(state__in=sorted(criteria.states), superseded_by=None)
     if criteria.handler is not None:
         handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=criteria.handler)
-        wanted = wanted.filter(handler__in=list(handlers))
-    wanted = wanted.filter(with_tag(principal.namespace_id, criteria.tag, criteria.states))
-    return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
+        tasks = tasks.filter(handler__in=list(handlers))
+    tasks = tasks.filter(with_tag(principal.namespace_id, criteria.tag, criteria.states))
+    return list(tasks.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
 
 
 def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:

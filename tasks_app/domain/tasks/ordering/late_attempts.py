@@ -155,8 +155,8 @@ def _last_if_lost(task_ids: Collection[str]) -> list[Attempt]:
 def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[Attempt]:
     """Returns each task's last attempt, if that attempt is in one of the states."""
     last = Attempt.objects.filter(number=F("task__attempts"), state__in=states).defer(*_LARGE_COLUMNS)
-    ordered = list(task_ids)
-    batches = (ordered[start : start + _TASKS_PER_READ] for start in range(0, len(ordered), _TASKS_PER_READ))
+    id_list = list(task_ids)
+    batches = (id_list[start : start + _TASKS_PER_READ] for start in range(0, len(id_list), _TASKS_PER_READ))
     return [attempt for batch in batches for attempt in last.filter(task_id__in=batch)]
 
 
@@ -186,7 +186,7 @@ def _without_max_running(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     if not tasks:
         return set()
     query = queue_limits.of_tasks_query(tx, [task.task_id for task in tasks])
-    found: set[str] = set()
+    uncapped_ids: set[str] = set()
     for queue_id, limits in queue_limits.by_queue(tx, tx.rows(*query)).items():
         if limits.queue.max_running is not None or limits.application.max_running is not None:
             continue
@@ -194,5 +194,5 @@ def _without_max_running(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
         keys = {task.fairness_key for task in in_queue if task.fairness_key is not None}
         gates = key_gates.read(tx, queue_id, keys) if keys and limits.has_key_limits else {}
         capped = {key for key, gate in gates.items() if gate.max_running is not None}
-        found.update(task.task_id for task in in_queue if task.fairness_key not in capped)
-    return found
+        uncapped_ids.update(task.task_id for task in in_queue if task.fairness_key not in capped)
+    return uncapped_ids

@@ -103,24 +103,24 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[NewHead], list[Query]]:
         return [], []
     still_running = _still_running_heads(tx, locked.values(), changes)
     first_places = _first_remaining(tx, locked.values(), changes.leaving - still_running)
-    changed = [place for place in first_places if _needs_update(locked[place.sequence_id], place, changes)]
+    head_places = [place for place in first_places if _needs_update(locked[place.sequence_id], place, changes)]
 
     # Tasks come before sequences in the lock order, so a head that another transaction has locked is left to a recheck.
-    to_lock = {place.task_id for place in changed} - changes.tasks.keys()
+    to_lock = {place.task_id for place in head_places} - changes.tasks.keys()
     tasks = rows.lock(tx, to_lock, skip_locked=True) | changes.tasks
-    for place in changed:
+    for place in head_places:
         head = tasks.get(place.task_id)
         _set_head(tx, locked[place.sequence_id], place, head, is_still_running=place.task_id in still_running)
 
     writes = []
-    if changed:
-        writes.append(update_statement(tx, [locked[place.sequence_id] for place in changed]))
+    if head_places:
+        writes.append(update_statement(tx, [locked[place.sequence_id] for place in head_places]))
     emptied = locked.keys() - {place.sequence_id for place in first_places}
     if emptied:
         writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", emptied))
 
-    heads = [(tasks[place.task_id], place.due_at) for place in changed if place.task_id in tasks]
-    has_skipped_head = len(heads) < len(changed)
+    heads = [(tasks[place.task_id], place.due_at) for place in head_places if place.task_id in tasks]
+    has_skipped_head = len(heads) < len(head_places)
     if still_running or has_skipped_head:
         tx.after_commit(recheck_expected.set)
     return _new_heads(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes

@@ -61,21 +61,23 @@ def find(
     queues = Queue.objects.filter(namespace=namespace, pk__in=queue_ids).annotate(closed=_is_paused_or_held(now_us))
     is_closed = dict(queues.values_list("pk", "closed"))
     existing_queues = list(is_closed)
-    served = list(_unpaused_handlers(namespace, handlers).values_list("pk", flat=True))
+    handler_refs = list(_unpaused_handlers(namespace, handlers).values_list("pk", flat=True))
     tasks = Task.objects.filter(queue_id__in=existing_queues)
 
     # Tasks that the worker runs or could run.
     open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
     # The lane precedes the handler in the claim index. The filter lists every lane, so that the database can seek to
     # these handlers instead of reading the backlogs of others.
-    ready = _unblocked(namespace, now_us).filter(queue_id__in=open_queues, lane__in=Lane.values, handler__in=served)
+    ready = _unblocked(namespace, now_us).filter(
+        queue_id__in=open_queues, lane__in=Lane.values, handler__in=handler_refs
+    )
     ready = ready.filter(dispatch_at__isnull=False)  # Always true, but PostgreSQL needs it for the claim index.
     if not resource_keys:
         ready = ready.filter(resource=None)
-    reserved = tasks.filter(state=TaskState.RESERVED, handler__in=served)
+    reserved = tasks.filter(state=TaskState.RESERVED, handler__in=handler_refs)
     own_attempt = Attempt.objects.filter(pk=OuterRef("attempt_id"), worker_name=worker_name)
     running = tasks.filter(Exists(own_attempt), state=TaskState.RUNNING)
-    postponed = _postponed_or_throttled(now_us).filter(queue_id__in=open_queues, handler__in=served)
+    postponed = _postponed_or_throttled(now_us).filter(queue_id__in=open_queues, handler__in=handler_refs)
     if not resource_keys:
         postponed = postponed.filter(resource=None)
 
@@ -89,7 +91,7 @@ def find(
     # An inquiry is open while it has a `due_at`. It is being asked if its latest question has no answer yet.
     is_to_be_asked = Q(due_at__lte=now_us) | Q(due_at=F("opened_at"))
     is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
-    inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=existing_queues, handler_ref__in=served)
+    inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=existing_queues, handler_ref__in=handler_refs)
 
     kind = Case(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),

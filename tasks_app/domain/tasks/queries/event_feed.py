@@ -80,14 +80,14 @@ def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -
 
 def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
     """Reads the next events that already have a position."""
-    wanted = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=place.position)
+    visible_events = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=place.position)
     if place.since:
-        wanted = wanted.filter(created_at__gte=to_datetime(place.since))
+        visible_events = visible_events.filter(created_at__gte=to_datetime(place.since))
     if principal.queue_scope is not None:
-        wanted = wanted.filter(queue_id__in=sorted(principal.queue_scope))
+        visible_events = visible_events.filter(queue_id__in=sorted(principal.queue_scope))
     # Read the head first, so that an event that gets its position between the two reads is not skipped.
     head = head_position(principal.namespace_id)
-    events = list(using_index(wanted, "event_position_unique").order_by("position")[:limit])
+    events = list(using_index(visible_events, "event_position_unique").order_by("position")[:limit])
     last = max((event.position or 0 for event in events), default=0)
     if len(events) == limit:
         return FeedPage(events, last)
@@ -102,10 +102,10 @@ def start_after(principal: Principal, event_id: str) -> int:
     event has been pruned, reading starts from the beginning.
     """
     head = head_position(principal.namespace_id)
-    found = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
-    if found is None:
+    event = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
+    if event is None:
         return 0
-    position = head if found.position is None else found.position
+    position = head if event.position is None else event.position
     # Newer events can have lower positions than this one, if a reader with a `since` sequenced them and skipped this
     # one. Reading must then start before the lowest position of any newer event.
     later = using_index(Event.objects.filter(event_id__gt=event_id), PRIMARY)

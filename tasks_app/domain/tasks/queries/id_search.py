@@ -118,7 +118,7 @@ class _Search:
         """Returns up to `count` matching IDs. If the time runs out, it also returns the ID at which it stopped."""
         deadline = time.monotonic() + LIST_SECONDS_MAX
         alternative = self.scan.alternative
-        found: list[str] = []
+        task_ids: list[str] = []
         scanned_rows = alternative_rows_max = 0
         while True:
             unscanned = self._conditions_after(after)
@@ -128,18 +128,20 @@ class _Search:
             if alternative is not None and scanned_rows >= alternative_rows_max:
                 alternative_rows_max = max(LIST_SCAN_ROWS, 2 * scanned_rows)
                 if self._has_at_most(alternative, alternative_rows_max):
-                    found += self._matches(_TaskIndex(alternative.index_name), unscanned, count - len(found))
-                    return found, None
+                    task_ids += self._matches(_TaskIndex(alternative.index_name), unscanned, count - len(task_ids))
+                    return task_ids, None
 
             chunk_rows = LIST_SCAN_ROWS
             if scanned_rows == 0 and isinstance(self.scan.index, _TagIndex):
                 chunk_rows = min(count, LIST_SCAN_ROWS)  # Usually all rows in a tag's ranges match.
             chunk_end = self._end_of_chunk(unscanned, chunk_rows)
-            found += self._matches(self.scan.index, unscanned + self._conditions_up_to(chunk_end), count - len(found))
-            if chunk_end is None or len(found) == count:
-                return found, None
+            task_ids += self._matches(
+                self.scan.index, unscanned + self._conditions_up_to(chunk_end), count - len(task_ids)
+            )
+            if chunk_end is None or len(task_ids) == count:
+                return task_ids, None
             if time.monotonic() >= deadline:
-                return found, chunk_end
+                return task_ids, chunk_end
             after = chunk_end
             scanned_rows += chunk_rows
 

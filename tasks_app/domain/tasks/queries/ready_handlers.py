@@ -25,10 +25,10 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
     That ID is None at the end.
     """
     # `queues.page` applies the credential's scope and leaves out deleted queues.
-    found, continue_after = queues.page(principal, limit=limit, after=after)
-    if not found:
+    page_of_queues, continue_after = queues.page(principal, limit=limit, after=after)
+    if not page_of_queues:
         return [], continue_after
-    by_queue = {queue.queue_id: QueueHandlers(queue.queue_id, []) for queue in found}
+    by_queue = {queue.queue_id: QueueHandlers(queue.queue_id, []) for queue in page_of_queues}
     queue_ids = list(by_queue)
     with reading() as tx:
         rows = tx.rows(

@@ -33,7 +33,7 @@ def explain_ready(tasks: Sequence[Task]) -> dict[str, Waiting]:
     connected = wait_reasons.connected_workers(*{task.namespace_id for task in ready})
     used_slots = wait_reasons.used_slots(connected or ())
 
-    found = {}
+    reasons = {}
     for task in ready:
         workers = wait_reasons.compatible_workers(task, connected)
         pause = pauses.get((task.namespace_id, task.handler.handler))
@@ -44,8 +44,8 @@ def explain_ready(tasks: Sequence[Task]) -> dict[str, Waiting]:
             or wait_reasons.by_slots(task, workers, used_slots)
         )
         if waiting is not None:
-            found[task.pk] = waiting
-    return found
+            reasons[task.pk] = waiting
+    return reasons
 
 
 def _pauses(tasks: Sequence[Task]) -> dict[tuple[str, str], HandlerPause]:

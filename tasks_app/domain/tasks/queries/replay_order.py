@@ -54,7 +54,7 @@ def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[st
     """
     # Each chain is the task itself, then the task that it replays, and so on back to the first one.
     originals = chains(task_ids, "replayed_from")
-    submitted: dict[str, list[str]] = defaultdict(list)
+    children_by_parent: dict[str, list[str]] = defaultdict(list)
     parent_ids = {parent_id for chain in originals.values() for parent_id in chain}
     for batch in in_batches(sorted(parent_ids)):
         # `children_sql` joins the links `c` between parents and children to the children's tasks `t`.
@@ -63,19 +63,19 @@ def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[st
             f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.state <> 'SUCCEEDED'",
             list(batch),
         ):
-            submitted[parent_id].append(child_id)
+            children_by_parent[parent_id].append(child_id)
     # Each chain ends with the child's latest replay, or with the child itself if it has none.
-    replays = chains([child for children in submitted.values() for child in children], "replayed_as")
+    replays = chains([child for children in children_by_parent.values() for child in children], "replayed_as")
     return {
-        task_id: sorted({replays[child][-1] for original in chain for child in submitted[original]})
+        task_id: sorted({replays[child][-1] for original in chain for child in children_by_parent[original]})
         for task_id, chain in originals.items()
     }
 
 
 def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
     """Returns for each task a list of itself and the tasks that are reached by following `column` repeatedly."""
-    found = {task_id: [task_id] for task_id in task_ids}
-    growing = list(found.values())
+    chain_by_task = {task_id: [task_id] for task_id in task_ids}
+    growing = list(chain_by_task.values())
     while growing:
         links: dict[str, str] = {}
         for batch in in_batches([chain[-1] for chain in growing]):
@@ -83,7 +83,7 @@ def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
         growing = [chain for chain in growing if links.get(chain[-1])]
         for chain in growing:
             chain.append(links[chain[-1]])
-    return found
+    return chain_by_task
 
 
 def _depth_first(task_ids: Sequence[str], children: Mapping[str, Sequence[str]]) -> list[str]:

@@ -119,20 +119,20 @@ def has_worker(namespace_id: str, queue_id: str) -> bool:
 def explain(task_id: str) -> Waiting | None:
     """Returns why the task is waiting, or None if it is not. The caller must have checked permissions."""
     related = ("handler", "queue", "namespace", "application", "resource", "wait")
-    waiting = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))
-    task = waiting.select_related(*related).defer("payload", "error").first()
+    waiting_tasks = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))
+    task = waiting_tasks.select_related(*related).defer("payload", "error").first()
     if task is None:
         return None
     if task.sequence_key is not None and sequences.is_behind(task):
         return _by_sequence(task.namespace_id, task.sequence_key)
     now_us = database_now_us()
-    found = by_time(task, now_us)
-    if found is not None:
-        return found
+    waiting = by_time(task, now_us)
+    if waiting is not None:
+        return waiting
     workers = compatible_workers(task, connected_workers(task.namespace_id))
-    found = by_conditions(task, ClaimConditions(now_us, pause_of(task.handler), _key_gate_of(task), workers))
-    if found is not None:
-        return _with_holders(task, found) if found.reason is Reason.RESOURCE_KEY else found
+    waiting = by_conditions(task, ClaimConditions(now_us, pause_of(task.handler), _key_gate_of(task), workers))
+    if waiting is not None:
+        return _with_holders(task, waiting) if waiting.reason is Reason.RESOURCE_KEY else waiting
     return by_slots(task, workers, used_slots(workers or ())) or _behind_others(task)
 
 
@@ -152,9 +152,9 @@ def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
     It makes no query if the task's handler, queue, namespace, application and resource key are loaded.
     """
     now_us, workers = conditions.now_us, conditions.workers
-    found = _by_pause(task, conditions.pause)
-    if found is not None:
-        return found
+    pause = _by_pause(task, conditions.pause)
+    if pause is not None:
+        return pause
 
     # The rank of the fairness key's reason depends on what it is: a pause comes before the queue's hold, a hold comes
     # after it, and a limit or start rate comes after the lack of a compatible worker.
@@ -170,7 +170,7 @@ def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
     lacks_worker = workers is not None and len(workers) == 0  # With None, nothing is known about workers.
     if lacks_worker:
         return Waiting(Reason.NO_COMPATIBLE_WORKER, _needs_of(task))
-    return by_key or _by_permits(task, now_us)
+    return by_key or _by_limits(task, now_us)
 
 
 def by_time(task: Task, now_us: int) -> Waiting | None:
@@ -258,10 +258,12 @@ def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
         detail["signals"] = signals
     if wait.child_id is not None:  # The task waits for its children.
         children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
-        left = Task.objects.filter(task_id__in=children, finished_at=None)
-        detail["children_left"] = left.count()
+        unfinished_children = Task.objects.filter(task_id__in=children, finished_at=None)
+        detail["children_left"] = unfinished_children.count()
         # These children need an operator's decision, which also blocks the parent.
-        unknown = left.filter(state=TaskState.UNKNOWN).order_by("task_id").values_list("task_id", flat=True)
+        unknown = (
+            unfinished_children.filter(state=TaskState.UNKNOWN).order_by("task_id").values_list("task_id", flat=True)
+        )
         unknown_children = list(unknown[:HOLDERS_MAX])
         if unknown_children:
             detail["unknown_children"] = unknown_children
@@ -300,7 +302,7 @@ def _by_fairness_key(task: Task, gate: KeyGate | None, now_us: int) -> Waiting |
     return None
 
 
-def _by_permits(task: Task, now_us: int) -> Waiting | None:
+def _by_limits(task: Task, now_us: int) -> Waiting | None:
     """Returns the running limit, resource key or start rate that keeps the task from starting, if any."""
     application, queue = _gate_of(task.application), _gate_of(task.queue)
     for reason, gate in ((Reason.APPLICATION_LIMIT, application), (Reason.QUEUE_LIMIT, queue)):
@@ -318,8 +320,8 @@ def _by_permits(task: Task, now_us: int) -> Waiting | None:
 def _with_holders(task: Task, waiting: Waiting) -> Waiting:
     """Adds the first tasks that hold the task's resource key to the reason."""
     holders = Task.objects.filter(resource=task.resource, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
-    named = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
-    return Waiting(waiting.reason, {**waiting.detail, "holders": named})
+    holder_ids = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
+    return Waiting(waiting.reason, {**waiting.detail, "holders": holder_ids})
 
 
 def _gate_of(row: Application | Queue) -> Gate:

@@ -76,16 +76,16 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
         )
         return {(handler, version): int(ref) for handler, version, ref in rows}
 
-    found = run_transaction(read)
-    missing = [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]
+    refs = run_transaction(read)
+    missing = [(namespace_id, *handler, with_steps) for handler in handlers if handler not in refs]
     if missing:
         _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
-        found = run_transaction(read)
+        refs = run_transaction(read)
     if not with_steps:  # The cache serves new tasks, so it has only the rows without steps.
         if len(_cache) > _CACHE_SIZE_MAX:
             _cache.clear()
-        _cache.update({(namespace_id, *handler): ref for handler, ref in found.items()})
-    return found
+        _cache.update({(namespace_id, *handler): ref for handler, ref in refs.items()})
+    return refs
 
 
 def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:

@@ -68,11 +68,11 @@ def _sequences_of(parent_id: str) -> set[str]:
 
     The search stops at the first task that has ended for good, because that task no longer waits for its descendants.
     """
-    found = set()
+    sequence_ids = set()
     ancestors = Task.objects.only("state", "namespace_id", "sequence_key", "parent_task_id")
     ancestor = ancestors.filter(pk=parent_id).first()
     while ancestor is not None and ancestor.state in _MAY_NEED_CHILDREN:
         if ancestor.sequence_key is not None:
-            found.add(sequence_id(ancestor.namespace_id, ancestor.sequence_key))
+            sequence_ids.add(sequence_id(ancestor.namespace_id, ancestor.sequence_key))
         ancestor = ancestors.filter(pk=ancestor.parent_task_id).first() if ancestor.parent_task_id else None
-    return found
+    return sequence_ids

@@ -166,20 +166,20 @@ def _waits_in_sequence(tx: Tx, task_id: str) -> bool:
 
 def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     """Locks the submissions' keys, in the order of their ids. Runs no statement if none has a key."""
-    wanted = {_key_id(submission.request) for submission in submissions}
-    key_ids = sorted(key_id for key_id in wanted if key_id is not None)
+    ids_or_none = {_key_id(submission.request) for submission in submissions}
+    key_ids = sorted(key_id for key_id in ids_or_none if key_id is not None)
     if not key_ids:
         return UniqueKeys({}, {})
     # This inserts the missing rows and leaves the others unchanged. Unlike a locking read, it also locks new keys.
     insert, params = insert_statement("orbit_unique_key", ["key_id"], [[key_id] for key_id in key_ids])
     tx.execute(f"{insert} {tx.dialect.on_conflict('orbit_unique_key', ['key_id'], {'task_id': '{old}'})}", params)
     row_ids = [*key_ids, *map(loan_id, key_ids)]
-    found = tx.rows(
+    key_rows = tx.rows(
         f"SELECT key_id, task_id FROM orbit_unique_key{tx.dialect.force_primary_key()}"
         f" WHERE key_id IN ({dialect.placeholders(row_ids)}){tx.dialect.for_update()}",
         row_ids,
     )
-    newest = dict(found)
+    newest = dict(key_rows)
     task_ids = {*newest.values(), *(submission.recovered_id for submission in submissions)}
     return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None]))
 
@@ -205,18 +205,18 @@ def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
     """Reads, without locks, whether each task still holds its key, and whether the next task must wait for it."""
     if not task_ids:
         return {}
-    found = tx.rows(
+    task_rows = tx.rows(
         f"SELECT task_id, queue_id, created_at, state, {_IS_ENDING} FROM orbit_task t{tx.dialect.force_primary_key()}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})",
         [tx.now_us, *sorted(task_ids)],
     )
     tasks = {
         task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED and not is_ending)
-        for task_id, queue_id, created_at, state, is_ending in found
+        for task_id, queue_id, created_at, state, is_ending in task_rows
     }
     # The stopping task need not be the newest one. For example, A is still stopping, and B, which waited for A, was
     # canceled too. The key's row names B, but the next task must wait for A.
-    given_up = [task_id for task_id, *_, state, is_ending in found if is_ending or state in ("CANCELED", "EXPIRED")]
+    given_up = [task_id for task_id, *_, state, is_ending in task_rows if is_ending or state in ("CANCELED", "EXPIRED")]
     for task_id in with_key_of_stopping_task(tx, given_up):
         tasks[task_id] = tasks[task_id]._replace(delays_next=True)
     return tasks

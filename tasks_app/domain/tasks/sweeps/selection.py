@@ -152,13 +152,13 @@ def _read_due(tx: Tx, limits: Mapping[str, int]) -> list[DueTask]:
 
 def _within_shares(tasks: Sequence[DueTask], shares: Mapping[str, int]) -> list[DueTask]:
     """Keeps the first tasks of each application, up to its share."""
-    left = Counter(shares)
-    kept = []
+    share_left = Counter(shares)
+    batch = []
     for task in tasks:
-        if left[task.application_id]:
-            left[task.application_id] -= 1
-            kept.append(task)
-    return kept
+        if share_left[task.application_id]:
+            share_left[task.application_id] -= 1
+            batch.append(task)
+    return batch
 
 
 def _share_max(application_id: str, load: Load) -> int:

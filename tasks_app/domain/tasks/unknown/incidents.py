@@ -111,8 +111,8 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
     for namespace_id in namespace_ids:
         for task in unknown_tasks(namespace_id):
             groups[task.incident_id].append(task)
-    found = [Incident(key, tasks[0].namespace_id, tasks[0].cause, tuple(tasks)) for key, tasks in groups.items()]
-    return sorted(found, key=lambda incident: (incident.first_at, incident.incident_id))
+    incidents = [Incident(key, tasks[0].namespace_id, tasks[0].cause, tuple(tasks)) for key, tasks in groups.items()]
+    return sorted(incidents, key=lambda incident: (incident.first_at, incident.incident_id))
 
 
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:

@@ -101,14 +101,14 @@ class Records:
 
     def signals(self) -> dict[str, str | None]:
         """Returns the payload of each received signal by name, and None for each signal whose wait timed out."""
-        found: dict[str, str | None] = {}
+        payloads: dict[str, str | None] = {}
         for name in sorted(self._waits_by_signal, key=self.number_of_signal):
             ending = self._ended_waits(name)[0].last
             if ending is not None and ending.state == StepState.SIGNAL:
-                found[name] = ending.result or "null"
+                payloads[name] = ending.result or "null"
             else:
-                found[name] = None
-        return found
+                payloads[name] = None
+        return payloads
 
     def once_only(self) -> list[Step]:
         return [step for step in self.all if step.begun_at is not None]
@@ -135,16 +135,16 @@ class Records:
         itself if it came too late. Earlier timeouts stay. For example, if two waits timed out, the first must time out
         in the replay too, so that the replay reaches the corrected signal by the same path.
         """
-        found = self._waits_by_signal.get(name)
-        if not found:
+        waits = self._waits_by_signal.get(name)
+        if not waits:
             message = "the task has not received this signal"
             raise errors.FailedPrecondition.about("signal", "was not received", message)
-        received = [entry for entry in found if entry.last and entry.last.state == StepState.SIGNAL]
+        received = [entry for entry in waits if entry.last and entry.last.state == StepState.SIGNAL]
         # A signal that no wait has received is an entry of a single record.
         was_awaited = any(entry.first is not entry.last for entry in received)
         if was_awaited:
             return received
-        timed_out = [entry for entry in found if entry not in received]
+        timed_out = [entry for entry in waits if entry not in received]
         return timed_out[-1:] + received
 
 

@@ -78,18 +78,18 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     """Stores the signal among the steps of a locked task, and wakes the task if it waits for this signal."""
     if row.state in FINAL_STATES:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
-    step = SIGNAL_PREFIX + name
+    step_name = SIGNAL_PREFIX + name
     # `task_steps` has the totals of all the task's steps, but its `steps` has only the row with this name, if it
     # exists.
-    task_steps = steps.load(ledger.tx, [row], [step])[row.task_id]
-    if step in task_steps.steps:
+    task_steps = steps.load(ledger.tx, [row], [step_name])[row.task_id]
+    if step_name in task_steps.steps:
         raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
     wait = waits.current(row)
     is_awaited = wait is not None and name in json.loads(wait.signals)
     if not is_awaited:
-        _require_room_for_early_signal(task_steps, steps.entry_bytes(step, len(payload.encode())))
+        _require_room_for_early_signal(task_steps, steps.entry_bytes(step_name, len(payload.encode())))
     try:
-        task_steps.put(step, StepState.SIGNAL, payload)
+        task_steps.put(step_name, StepState.SIGNAL, payload)
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("name", refused.message, refused.message) from None
     changes = steps.write(ledger, [task_steps])[row.task_id]  # the task's columns that change with the new row
@@ -108,7 +108,7 @@ def _require_room_for_early_signal(task_steps: steps.TaskSteps, added_bytes: int
     if count >= SIGNALS_MAX:
         message = f"the task has {count} signals and the limit is {SIGNALS_MAX}; {advice}"
         raise limit_reached("signals", message, maximum=SIGNALS_MAX, current=count)
-    taken = steps.bytes_of_signals(task_steps.tx, task_steps.row.task_id) if count else 0
-    if taken + added_bytes > SIGNALS_BYTES_MAX:
+    used_bytes = steps.bytes_of_signals(task_steps.tx, task_steps.row.task_id) if count else 0
+    if used_bytes + added_bytes > SIGNALS_BYTES_MAX:
         message = f"the task's signals would exceed the limit of {SIGNALS_BYTES_MAX} bytes; {advice}"
-        raise limit_reached("signal_bytes", message, maximum=SIGNALS_BYTES_MAX, current=taken)
+        raise limit_reached("signal_bytes", message, maximum=SIGNALS_BYTES_MAX, current=used_bytes)

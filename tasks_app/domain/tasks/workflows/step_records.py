@@ -105,11 +105,11 @@ def conceal(steps: Iterable[Step]) -> None:
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
     """Group the records of one task into entries, keeping their order."""
     records = {step.name: step for step in steps}
-    shown = [step for name, step in records.items() if not _is_bookkeeping(name)]
-    found = [_entry(step, records, awaited_signals) for step in shown]
+    handler_records = [step for name, step in records.items() if not _is_bookkeeping(name)]
+    all_entries = [_entry(step, records, awaited_signals) for step in handler_records]
     # A record that ends another entry is no entry of its own.
-    endings = {entry.last.name for entry in found if entry.last is not None and entry.last is not entry.first}
-    return [entry for entry in found if entry.first.name not in endings]
+    endings = {entry.last.name for entry in all_entries if entry.last is not None and entry.last is not entry.first}
+    return [entry for entry in all_entries if entry.first.name not in endings]
 
 
 def _is_bookkeeping(name: str) -> bool:

@@ -367,16 +367,16 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
         " ON other.namespace_id = one.namespace_id AND other.handler = one.handler"
         " AND other.handler_version = one.handler_version AND other.with_steps = %s WHERE one.handler_ref = %s"
     )
-    found = tx.rows(find, [with_steps, handler_ref])
-    if not found:  # rare: normally the first worker that supports steps has created it
+    variants = tx.rows(find, [with_steps, handler_ref])
+    if not variants:  # rare: normally the first worker that supports steps has created it
         insert = (
             "INSERT INTO orbit_handler (namespace_id, handler, handler_version, with_steps)"
             " SELECT namespace_id, handler, handler_version, %s FROM orbit_handler WHERE handler_ref = %s",
             [with_steps, handler_ref],
         )
         tx.execute(*tx.dialect.insert_ignore(insert))
-        found = tx.rows(find, [with_steps, handler_ref])
-    return int(found[0][0])
+        variants = tx.rows(find, [with_steps, handler_ref])
+    return int(variants[0][0])
 
 
 # -- reading
@@ -385,10 +385,10 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
 def of_task(principal: Principal, task_id: str) -> list[Step]:
     """Returns all steps of a task in the order of their first record. Raises NotFound and PermissionDenied."""
     require_own(principal, task_id)
-    found = list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
-    if found and Task.objects.filter(task_id=task_id, is_sensitive=True).exists():
-        conceal(found)
-    return found
+    records = list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
+    if records and Task.objects.filter(task_id=task_id, is_sensitive=True).exists():
+        conceal(records)
+    return records
 
 
 def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
@@ -400,15 +400,15 @@ def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
         f"SELECT task_id, SUM({_entry_bytes_sql(tx)}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",
         list(sessions),
     )
-    taken: Counter[str] = Counter()
+    bytes_by_session: Counter[str] = Counter()
     exceeding = set()
     for task_id, size in sorted(sizes):
         session_id = sessions[task_id]
         # The first task of a session always fits.
-        if taken[session_id] and taken[session_id] + size > STEPS_BYTES_MAX:
+        if bytes_by_session[session_id] and bytes_by_session[session_id] + size > STEPS_BYTES_MAX:
             exceeding.add(task_id)
         else:
-            taken[session_id] += int(size)
+            bytes_by_session[session_id] += int(size)
     return exceeding
 
 

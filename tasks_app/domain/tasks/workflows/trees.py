@@ -88,7 +88,7 @@ class Cancellations:
     descendants: int = 0  # the number of descendants that were canceled or asked to stop
 
     def task_ids(self, outcome: Outcome) -> list[str]:
-        return [task_id for task_id, found in self.outcomes.items() if found is outcome]
+        return [task_id for task_id, its_outcome in self.outcomes.items() if its_outcome is outcome]
 
     def leading(self, task_ids: Sequence[str]) -> list[str]:
         """Returns the tasks at the start of the list that were handled, up to the first UNFINISHED or unreached one.

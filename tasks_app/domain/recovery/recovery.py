@@ -43,7 +43,7 @@ PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resum
 
 @dataclass
 class Report:
-    """What one run did, or would do."""
+    """What one run did, or would do. A `Fate` is what the recovery does with one task or scheduled run."""
 
     kept: Counter[Fate] = field(default_factory=Counter)  # tasks in the backup
     scheduled: Counter[Fate] = field(default_factory=Counter)  # runs of schedules that have become due since
@@ -137,7 +137,7 @@ def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) ->
         )
     fates, failures = lost_tasks.recover(period, lost, dry_run=dry_run)
     if fates and not dry_run:
-        _pause_queues()
+        _pause_queues()  # Recovering these tasks may have created queues.
     return Report(lost=fates, failures=failures, continues=period.token)
 
 

@@ -72,7 +72,7 @@ def seconds_ago(seconds: int) -> int:
 
 
 def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
-    """Counts `UNKNOWN` or `DEAD` tasks from the index that holds only those, and finds the oldest.
+    """Counts the tasks of one `kind`, UNKNOWN or DEAD, from the index that has only those. Also finds the oldest.
 
     A task's age counts from its last change. The index does not have that time: it is in the order of acceptance, which
     can be days earlier. Reading thousands of rows would be slow, so the times are approximate. The oldest is taken from
@@ -138,7 +138,7 @@ def paused_functions(tenants: Tenants = None) -> AttentionSummary:
 def late(tenants: Tenants = None) -> AttentionSummary:
     """Finds the applications whose maintenance is late.
 
-    Maintenance runs every second. It is late if a task, deadline, lease or plan has been due for `LATE_SECONDS`.
+    Maintenance runs every second. It is late if a task, deadline, lease or schedule has been due for `LATE_SECONDS`.
     """
     with reading() as tx:
         due_by = tx.now_us - LATE_SECONDS * US_PER_SECOND
@@ -208,7 +208,7 @@ class QueueLoad(NamedQueue):
 
 @dataclass(frozen=True, slots=True)
 class Tier(NamedQueue):
-    """The due tasks of one priority of a queue that no worker has claimed. It is not the column `Task.tier`."""
+    """One line of a backlog: a queue's due, unclaimed tasks of one priority. It is not the column `Task.tier`."""
 
     priority: int
     waiting: int
@@ -221,7 +221,7 @@ def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
 
 
 def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
-    """Returns the queue's tiers, highest priority first. `rows_max` limits how many index entries are read."""
+    """Returns the queue's tiers, highest priority first. `rows_max` limits how many READY tasks are counted."""
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
     backlog_by_priority = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
     starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(backlog_by_priority))
@@ -243,7 +243,7 @@ def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
 def starving(tenants: Tenants = None) -> AttentionSummary:
     """Finds the priorities whose oldest due task has waited for `ORBIT_STARVATION_ALERT_MS`.
 
-    Only the front of a long queue is read, so that the dashboard stays fast when a backlog builds up.
+    In a long queue, only the first tasks in the dispatch order are read, so that the dashboard stays fast.
     """
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
     starved: list[tuple[int, str]] = []
@@ -254,7 +254,8 @@ def starving(tenants: Tenants = None) -> AttentionSummary:
         ):
             if unfinished > statistics.LONG_QUEUE:
                 oldest = statistics.longest_waits(tx, queue_id, tx.now_us)
-                # Under AGED, all priorities share one order. A priority whose tasks are all further back is missed.
+                # Under the policy AGED, all priorities share one order. If a priority has no task among the first
+                # ones, it is missed, so the count may be too low.
                 is_minimum |= policy == Policy.AGED
             else:
                 oldest = statistics.oldest_of(statistics.backlog(tx, queue_id, tx.now_us))

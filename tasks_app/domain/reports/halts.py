@@ -64,6 +64,7 @@ def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
     """Counts the waiting tasks of each sequence that is halted."""
     # The counts include the head's own place, which is subtracted below.
     counts = dict(_places([sequence.pk for sequence in sequences]).values_list("sequence_id").annotate(n=Count("*")))
+    # A sequence that has ended since it was read has no places left, and so is missing from `counts`.
     return [
         Halt(sequence.sequence_key, sequence.head_id, from_datetime(sequence.halted_at), counts[sequence.pk] - 1)
         for sequence in sequences
@@ -72,7 +73,7 @@ def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
 
 
 def count_waiting(halted: QuerySet[TaskSequence], *, at_most: int | None = None) -> int:
-    """Counts the tasks behind the heads."""
+    """Counts the tasks behind the heads, up to `at_most`. Each head has a place too, so the heads are subtracted."""
     heads = halted.count()
     places = _places(halted.order_by().values_list("pk", flat=True)).values("position")
     if at_most is not None:

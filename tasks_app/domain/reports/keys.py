@@ -25,7 +25,7 @@ from tasks_app.instants import US_PER_MS, process_now_us
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
 
-# How many index entries are read at a time to find keys. The next read skips the remaining tasks of the last key found.
+# How many tasks are read at a time to find keys. The next read skips the remaining tasks of the last key found.
 SEEK_ROWS: Final = 500
 _ACTIVE: Final = (TaskState.READY.value, TaskState.RESERVED.value, TaskState.RUNNING.value)
 
@@ -128,7 +128,7 @@ def busiest(queue: Queue, count: int) -> Busiest:
 
 
 def busiest_if_quick(queue: Queue, count: int) -> Busiest | None:
-    """Like `busiest`, but returns None instead of counting the keys of a long queue."""
+    """Like `busiest`, but returns None if that would be slow: a long queue has keys, and no valid cached ranking."""
     if queue.unfinished <= statistics.LONG_QUEUE or not queue.has_fairness_keys:
         return busiest(queue, count)
     ranking = _long_queues.get((queue.pk, count))

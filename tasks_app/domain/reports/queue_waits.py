@@ -14,7 +14,8 @@ from tasks_app.models import Queue
 from tasks_app.states import Lane
 
 COUNTED_MAX: Final = statistics.LONG_QUEUE
-# Without the order, PostgreSQL prefers `task_in_state`, in which it would also read every delayed task.
+# The SQL condition for tasks that wait for a retry. The ORDER BY only makes PostgreSQL use the claim index. Without it,
+# PostgreSQL prefers the index `task_in_state`, in which it would also read every delayed task.
 _RETRYING: Final = f"state = 'SCHEDULED' AND lane = {Lane.BACK_OFF.value} ORDER BY handler_ref, tier, dispatch_at"
 
 

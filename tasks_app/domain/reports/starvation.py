@@ -29,7 +29,7 @@ from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.models.counts import count_sql
 
 STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
-SHORT_QUEUE: Final = 10_000  # tasks; up to here, searching all of them is fast enough
+SHORT_QUEUE: Final = 10_000  # With up to this many unfinished tasks, searching all of them is fast enough.
 SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a blocked key are skipped
 
 
@@ -112,7 +112,7 @@ def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> boo
     if None in keys:
         return True
     named = {key for key in keys if key is not None}
-    gates = key_gates.read(tx, queue_id, named)
+    gates = key_gates.read(tx, queue_id, named)  # Each has a key's pause, hold and limits.
     return any(gate.closed_reason(tx.now_us) is None for gate in gates.values())
 
 

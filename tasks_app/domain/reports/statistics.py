@@ -33,7 +33,7 @@ Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting task
 
 @dataclass(frozen=True, slots=True)
 class QueueStatistics:
-    """`backlog` and `oldest_waiting_ms` count due tasks that no worker has claimed, by priority, highest first."""
+    """`backlog` and `oldest_waiting_ms` describe due tasks that no worker has claimed, by priority, highest first."""
 
     counts: Mapping[str, int]
     backlog: Mapping[int, int]
@@ -130,7 +130,7 @@ def _count_by_state_and_lane(tx: Tx, queue_id: str, states: Collection[str]) -> 
 
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
-    """Counts the tasks that are not due, as (delayed on purpose, in back-off). Reads at most `rows_max` entries."""
+    """Counts up to `rows_max` SCHEDULED tasks. Returns how many were delayed on purpose, and how many await a retry."""
     index = tx.dialect.force_index("task_to_claim")
     rows = tx.rows(
         f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"
@@ -190,7 +190,7 @@ def oldest_of(found: Backlog) -> dict[int, int]:
 
 
 def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
-    """Returns the oldest `available_at` by priority, reading only the front of the queue for each handler and tier.
+    """Returns the oldest `available_at` by priority, reading only the first tasks of each lane, handler and tier.
 
     The result is exact in a STRICT namespace, where each priority is a tier. In an AGED namespace, priorities share a
     tier, and one whose tasks are all behind the first `FRONT_ROWS` is missing.
@@ -215,7 +215,7 @@ def _head(tx: Tx, queue_id: str) -> str | None:
     """Returns the first READY task in claim order, even if it is blocked. Uses one seek per lane and handler."""
     index = tx.dialect.force_index("task_to_claim")
     heads = []
-    for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
+    for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):  # every lane that a READY task can be in
         handler_ref = 0  # This is below every handler's ID.
         while row := tx.row(
             f"SELECT handler_ref, tier, dispatch_at, available_at, task_id FROM orbit_task{index}"

@@ -1,10 +1,13 @@
 """Counts the tasks with one tag by state, in two queries (docs/internals/decisions/site-at-a-million.md).
 
-The tag index has an entry for each task with the tag. The entry's `final_state` is the state in which the task ended,
-or NOT_ENDED. The first query counts these entries, which gives the total and the count of each final state.
+The tag index is a table with a row for each task with the tag. The row's `final_state` is the state in which the task
+ended, or NOT_ENDED. The first query counts these rows, which gives the total and the count of each final state.
 
 The index cannot tell the unfinished states apart, nor dead letters from other failed tasks. So the second query
-*inspects* the unfinished and the failed tasks: it reads their rows. That is slower, so it has a lower limit.
+*inspects* the unfinished and the failed tasks: it reads the tasks themselves. That is slower, so it has a lower limit.
+
+Both queries make one seek for each namespace and value of `final_state`. Here, a seek is a piece of SQL with its
+parameters: the FROM and WHERE clauses of that range of the index, in which the index's rows are called `g`.
 """
 
 from collections import Counter
@@ -18,13 +21,13 @@ from tasks_app.domain.tasks.records import tags
 from tasks_app.shared.tag_index import NOT_ENDED
 from tasks_app.states import FINAL_STATES, Lane, TaskState
 
-# Each limit applies to each value of `final_state`. The namespaces that have the tag share it equally.
+# How many rows with one `final_state` are counted, and how many are inspected. The namespaces share each limit equally.
 ENTRIES_MAX: Final = 100_000
 INSPECTED_MAX: Final = 10_000
 
 _RETRYING: Final = "RETRYING"
 _DEAD: Final = "DEAD"
-# SQL for the *kind* of an entry's task: RETRYING, DEAD, or else the task's state. It is a subquery, because with a
+# SQL for the *kind* of the task of row `g`: RETRYING, DEAD, or else the task's state. It is a subquery, because with a
 # join, the planner could scan the tasks.
 _KIND: Final = (
     f"(SELECT CASE WHEN t.lane = {Lane.BACK_OFF.value} THEN '{_RETRYING}' WHEN t.attention = 'DEAD' THEN '{_DEAD}'"
@@ -55,13 +58,14 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     shares = max(1, len(namespace_ids))
     entries_max, inspected_max = ENTRIES_MAX // shares, INSPECTED_MAX // shares
     with reading() as tx:
-        index_counts = _count_entries(tx, _seeks(namespace_ids, tag, states=()), entries_max + 1)
-        # The seeks for a state always include the NOT_ENDED entries, so these cover the failed and unfinished tasks.
-        inspection_counts = _inspect(tx, _seeks(namespace_ids, tag, states=[TaskState.FAILED]), inspected_max)
+        # The one row beyond the limit shows whether a count is complete.
+        index_counts = _count_entries(tx, _seeks_of_all_tasks(namespace_ids, tag), entries_max + 1)
+        inspection_counts = _inspect(tx, _seeks_of_failed_and_unfinished(namespace_ids, tag), inspected_max)
 
     by_final_state: Counter[str] = Counter()
     for final_state, count in index_counts:
         by_final_state[final_state] += min(count, entries_max)
+    # For these values of `final_state`, the index has more rows than were counted, or than were inspected.
     over_count_limit = {final_state for final_state, count in index_counts if count > entries_max}
     over_inspection_limit = {final_state for final_state, count in index_counts if count > inspected_max}
 
@@ -70,7 +74,7 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     for final_state, kind, count in inspection_counts:
         by_kind[kind] += count
         # The index has not given the state of these tasks. That state can even be a final one, because a server before
-        # 1.10.0 does not update the entry when a task ends.
+        # 1.10.0 does not update the index when a task ends.
         if final_state == NOT_ENDED:
             in_state[_STATE_OF_KIND.get(kind, kind)] += count
 
@@ -87,23 +91,29 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     )
 
 
-def _seeks(namespace_ids: Sequence[str], tag: str, *, states: Collection[str]) -> list[Query]:
-    """Returns the index ranges of the tag's tasks in these states, for all handlers. Empty `states` mean all."""
-    return [seek for namespace_id in namespace_ids for seek in tags.seeks(namespace_id, tag, states, ())]
+def _seeks_of_all_tasks(namespace_ids: Sequence[str], tag: str) -> list[Query]:
+    any_state = any_handler = ()  # `tags.seeks` takes an empty filter to match everything.
+    return [seek for namespace_id in namespace_ids for seek in tags.seeks(namespace_id, tag, any_state, any_handler)]
+
+
+def _seeks_of_failed_and_unfinished(namespace_ids: Sequence[str], tag: str) -> list[Query]:
+    failed = [TaskState.FAILED]  # `tags.seeks` adds the NOT_ENDED rows to every filter, so they need not be named.
+    any_handler = ()
+    return [seek for namespace_id in namespace_ids for seek in tags.seeks(namespace_id, tag, failed, any_handler)]
 
 
 def _count_entries(tx: Tx, seeks: Sequence[Query], limit: int) -> list[tuple[str, int]]:
-    """Returns the `final_state` and the number of entries of each seek that finds any."""
+    """Returns the `final_state` and the number of rows of each seek that finds any."""
     return _group_each(tx, seeks, "g.final_state", "final_state", limit)
 
 
 def _inspect(tx: Tx, seeks: Sequence[Query], limit: int) -> list[tuple[str, str, int]]:
-    """Groups the oldest entries of each seek by their `final_state` and the kind of their task, and counts them."""
+    """Groups the oldest rows of each seek by their `final_state` and the kind of their task, and counts them."""
     return _group_each(tx, seeks, f"g.final_state, {_KIND} AS kind", "final_state, kind", limit)
 
 
 def _group_each(tx: Tx, seeks: Sequence[Query], columns: str, groups: str, limit: int) -> list[Any]:
-    """Selects `columns` of the first entries of each seek, and counts each seek's rows by `groups`, in one query."""
+    """Selects `columns` of the first rows of each seek, and counts each seek's rows by `groups`, in one query."""
     if not seeks:
         return []
     selects = [

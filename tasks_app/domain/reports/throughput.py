@@ -153,7 +153,7 @@ class ReportLine:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """`points` are the spans of the period, the oldest first, each with its beginning."""
+    """A period's report. `points` has each span's start time and figures, oldest first, and `lines` each group's."""
 
     period: Period
     points: list[tuple[int, Figures]]

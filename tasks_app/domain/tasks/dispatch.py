@@ -1,4 +1,4 @@
-"""Runs one cycle of a tenant's dispatch loop: its finishes, releases and starts, and a claim, in one transaction.
+"""Commits a tenant's finishes, releases and starts, and a claim, in one transaction. Here, that is called a *cycle*.
 
 A transaction costs about the same for one task as for thirty. The rules are those of the separate operations. If the
 shared transaction fails or waits for a lock, it is retried in parts, so that a claim or start never delays a finish.
@@ -114,7 +114,10 @@ def _lock_and_read_for_claim(
 
 
 def _may_advance_sequence(items: Sequence[Item]) -> bool:
-    """Whether a task of a sequence finishes. The claim must then read the index afterwards, to see the next task."""
+    """Whether a task of a sequence finishes, which a `successor_queue_id` shows.
+
+    The claim must then read the index after the finish, to see the next task of the sequence.
+    """
     return any(isinstance(item, FinishItem) and item.successor_queue_id for item in items)
 
 

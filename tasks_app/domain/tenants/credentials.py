@@ -1,8 +1,12 @@
 """Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials.
 
 `authenticate` turns a request's token into a `Principal`, which has the permitted actions and the *scope*: the queues
-that it may use. A transaction can read the principal again with `authorize`, in case it has been revoked since. Orbit
-itself and the users of the admin site have no credential, so `operator_of` makes up a principal for them.
+that it may use. Orbit itself and the users of the admin site have no credential, so `operator_of` makes up a principal
+for them.
+
+A credential can be revoked at any time, so transactions read it again. They call `authorize` if they have a principal,
+and `reload_principal` if they have only a credential's ID. To save a round trip, they can instead send the query of
+either function along with their own: `current_query` or `principal_query`.
 
 The second half of the module manages credentials. Most have a random token. The token of a *derived* credential is
 computed from a Django project's secret key instead (`project_credentials.py`).
@@ -134,7 +138,7 @@ def authenticate(token: str) -> Principal:
 def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
     """Returns the current principals of these credentials by ID, and leaves out the credentials that are not valid.
 
-    Subscriptions stay open for long, so the server checks their credentials again, many in one read.
+    Subscriptions to the event feed stay open for long, so the server checks their credentials again, many in one read.
     """
     listed = placeholders(credential_ids)
     principals: dict[str, Principal] = {}
@@ -159,7 +163,8 @@ def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
 def application_of(token: str) -> str | None:
     """Returns the ID of the application that a token belongs to, or None if the token is not valid.
 
-    Requests with a revoked token must not count against the application's share of the server.
+    The server calls this to share its capacity among the applications. Requests with a revoked token must not count
+    against the share of that token's application, so they get None too.
     """
     with reading() as tx:
         try:

@@ -150,6 +150,7 @@ def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Act
 
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
+        # A queue that is paused already gets at most a new reason. Without changes, `_write` does nothing.
         changes: dict[str, Any] = {} if queue.paused else {"paused": True, "pause_reason": None}
         if reason is not None and reason != queue.pause_reason:
             changes["pause_reason"] = reason
@@ -171,7 +172,7 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
 
 def mark_deleted(tx: Tx, queue: Queue, *, actor: Actor, reason: str | None) -> Queue:
     """Deletes a locked, empty queue, and the settings and holds of its fairness keys."""
-    # A key's row has no expiry if it has settings. The rows that only keep a token bucket expire by themselves.
+    # A key's row has no expiry if it has settings. The rows that only track a key's start rate expire by themselves.
     FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__isnull=False), queue_id=queue.queue_id).delete()
     changes = {
         "deleted_at": to_datetime(tx.now_us),

@@ -39,7 +39,7 @@ _VERBS: dict[type[Item], str] = {FinishItem: "finish", ReleaseItem: "release", S
 
 
 def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
-    """Commits any mix of finishes, releases and starts.
+    """Commits any mix of finishes, releases and starts, each of which moves a task to another state.
 
     - A `FinishItem` records an outcome. It is answered COMMITTED, ALREADY if it is repeated, or LOST if it is late.
       Its `next_start` can name a *successor*: a reserved task for the slot that becomes free. `Result.next` answers

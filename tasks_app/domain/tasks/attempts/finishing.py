@@ -134,7 +134,9 @@ def _may_have_waited(row: TaskRow) -> bool:
 def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ending) -> bool:
     """Whether the attempt may have taken effect unnoticed, so that repeating or failing the task could be wrong."""
     if ending.retry_at is not None:
-        return not row.retry_on_request  # A task asks for a retry only if it knows that its attempt had no effect.
+        # In the retry mode ON_REQUEST, the task itself has asked for the retry, and so knows that its attempt had no
+        # effect. In any other mode, Orbit retries without knowing that.
+        return not row.retry_on_request
     return ending.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
 
 
@@ -226,7 +228,8 @@ def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
     """Returns the changes that lower a retried task's priority by one, if its queue asks for that and it can be."""
     if _read_retry_priority(ledger, row.queue_id) != RetryPriority.LOWER:
         return {}
-    is_ordered_by_priority = row.tier == -row.priority  # the claim index sorts by tier, lowest first
+    # Under the policy STRICT, the tier is the negated priority, so the two must change together.
+    is_ordered_by_priority = row.tier == -row.priority
     if not is_ordered_by_priority or row.priority <= STRICT_PRIORITY_MIN:
         return {}
     priority = row.priority - 1
@@ -234,7 +237,7 @@ def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
 
 
 def _read_retry_priority(ledger: Ledger, queue_id: str) -> str | None:
-    """Returns the queue's setting, which is read once per batch. It can be LOWER only in a STRICT namespace."""
+    """Returns the queue's `retry_priority`, which is read once per batch. Only a STRICT namespace allows LOWER."""
     if queue_id not in ledger.retry_priorities:
         sql = "SELECT queue_id, retry_priority FROM orbit_queue WHERE queue_id = %s"
         ledger.retry_priorities.update(ledger.tx.rows(sql, [queue_id]))

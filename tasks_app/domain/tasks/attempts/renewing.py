@@ -62,7 +62,7 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
 
 
 def _renewable(tx: Tx, tasks: LockedTasks, ref: AttemptRef) -> TaskRow | None:
-    """Returns the task if the attempt may go on."""
+    """Returns the task if the attempt still owns it, and its `granted_until` has not passed."""
     row = tasks.running(ref)
     return row if row is not None and row.granted_until > tx.now_us else None
 

@@ -54,7 +54,7 @@ class _StartLimits:
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """The limits and credentials that a transaction has read. Its claim does not read them again."""
+    """The limits and credentials that a transaction has read. A claim in the same transaction reuses them."""
 
     queues: Mapping[str, QueueLimits] = field(default_factory=dict)
     consumers: Mapping[str, Principal | None] = field(default_factory=dict)  # by credential; None if it may not consume
@@ -180,7 +180,10 @@ def authorized_consumer(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | 
 
 
 def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result]:
-    """Starts the attempts that may start. A STARTED result includes the steps that earlier attempts recorded."""
+    """Starts the attempts that may start. A STARTED result includes the steps that earlier attempts recorded.
+
+    All results for one session travel in one WebSocket frame. A task whose steps no longer fit is answered LIMITED.
+    """
     tx = ledger.tx
     with_steps = _tasks_with_steps(batch.tasks, items)
     too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
@@ -287,9 +290,10 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
     all_limits = batch.limits_of(row)
     for limits in all_limits:
         if limits.over_limit > 0:
-            limits.over_limit -= 1  # The refused task gives up its reservation.
+            limits.over_limit -= 1  # The refused task gives up its reservation, so one task fewer is over the limit.
             return Answer.LIMITED
-    if any(limits.paused or limits.spent == limits.budget for limits in all_limits) or not steps_fit:
+    is_paused_or_out_of_starts = any(limits.paused or limits.spent == limits.budget for limits in all_limits)
+    if is_paused_or_out_of_starts or not steps_fit:
         return Answer.LIMITED
     for limits in all_limits:
         limits.spent += 1

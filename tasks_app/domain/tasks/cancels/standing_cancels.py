@@ -80,7 +80,7 @@ class Order(NamedTuple):
         return cls(enqueued_before, Criteria.decode(criteria), Actor(ActorKind(actor_kind), actor), reason)
 
     def covers(self, task: TaskView, enqueued_at: int) -> bool:
-        """Whether this order cancels an arriving task."""
+        """Whether this standing cancel applies to an arriving task that was written to an outbox at `enqueued_at`."""
         criteria = self.criteria
         is_in_period = (criteria.enqueued_from or 0) <= enqueued_at < self.enqueued_before
         has_wanted_state = criteria.states is None or task.state in criteria.states

@@ -172,8 +172,8 @@ def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried:
 def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
     """Keeps as many tasks of each queue as one seek reads. `found` must be in claim order.
 
-    Beyond that number, the order is not certain. For example, seeks A and B each read two tasks, and the merged order
-    is A1, A2, B1, B2. The unread A3 may belong before B1, so only A1 and A2 are kept.
+    Beyond that number, an unread task may belong earlier. For example, seeks A and B each read two tasks, and the
+    merged order is A1, A2, B1, B2. The unread A3 may belong before B1, so only A1 and A2 are kept.
 
     Urgent tasks, which have a priority above 0 in a STRICT namespace, have their own limit and are counted apart.
     """

@@ -7,8 +7,9 @@ Another follows if a task turns out to be expired or blocked, or if others have 
 The worker receives each claimed task as an `Offer`. The task is RESERVED until the worker asks to start it, or already
 RUNNING if it is safe to retry and the worker will run it without asking.
 
-`Grants` has the limits and credentials that the transaction has already read, and `FirstRead` a read of the index that
-it has already made. A *seek* here is a queue, lane and handler whose first tasks are read.
+A claim can share a transaction with other work (`claim_alongside`). It then reuses what that transaction has read:
+`Grants` has the limits and credentials, and `FirstRead` the first query of the index. A *seek* here is a queue, lane
+and handler whose first tasks are read.
 """
 
 import time
@@ -79,7 +80,7 @@ def _claim_in(
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
     selection.limit_to_share(candidates)  # This may lower `capacity`, to leave tasks for other workers.
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
-        # A claim that has nothing yet gets two rounds, however long they take.
+        # Once the time is up, a claim stops if it has an offer. Without one, it gets two rounds, however slow.
         may_stop_early = bool(selection.offers) or round_number > 1
         if may_stop_early and time.monotonic() >= ends_at:
             capacity.may_have_more = True

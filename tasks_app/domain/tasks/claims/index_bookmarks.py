@@ -75,7 +75,7 @@ class IndexBookmarks:
             task_ids = [task_id for queue_id in queue_ids for task_id in self._announced.pop(queue_id, ())]
         if not task_ids:
             return
-        # The state does not matter: a claim that has taken the task may still be rolled back.
+        # Tasks that are no longer READY are read too, because a claim that has taken one may still be rolled back.
         rows = tx.rows(
             f"SELECT {_COLUMNS} FROM orbit_task WHERE task_id IN ({dialect.placeholders(task_ids)})", task_ids
         )
@@ -115,8 +115,8 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
     """Moves the bookmarks back to these rows where necessary. Returns the queues in which any was set or moved."""
     moved = set()
     for queue_id, lane, handler_ref, tier, dispatch_at in rows:
-        # A task moves from the lane HELD to KEYED when it gets its resource key, and no hint names it then. So the
-        # bookmark of KEYED must already cover the HELD tasks.
+        # A task waits for its resource key in the lane HELD, and moves to the claimable lane KEYED once the key has
+        # room. No hint names the task then, so the bookmark of KEYED must already cover the HELD tasks.
         claimable_lane = Lane.KEYED.value if lane == Lane.HELD else lane
         tiers = starts.setdefault(queue_id, {}).setdefault((claimable_lane, handler_ref), {})
         if tier not in tiers or dispatch_at < tiers[tier]:
@@ -128,7 +128,8 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
 def _first_rows_sql(tx: Tx) -> str:
     """Selects the first row of each queue, lane, handler and tier, passing a dead row at most once.
 
-    A queue is skipped if all its unfinished tasks are running.
+    The query is recursive. It finds each queue's first READY row, and from each row `f` it jumps to the first row with
+    a higher lane, handler or tier. A queue is skipped if all its unfinished tasks are running.
     """
     next_group = (
         f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"

@@ -118,7 +118,8 @@ def _read_keys_and_tasks(
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         tasks_per_backlog = _tasks_to_read(first, usable, contenders, capacity, with_spares)
-        per_tier = with_spares.remaining if capacity.contention.spares else 0  # Only spares can need a second read.
+        # Only spares can need a second read of tasks. With a `per_tier` of 0, `_read_tasks` makes none.
+        per_tier = with_spares.remaining if capacity.contention.spares else 0
         tasks, empty = yield from _read_tasks(tx, queue_id, tasks_per_backlog, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
 
@@ -241,7 +242,7 @@ def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Count
         if budget is not None:
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
             if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
-                # If reserved tasks need all the starts that the rate allows at once, the next start has no time yet.
-                # It depends on when those tasks start, which no hint announces. So the claim is tried again after the
-                # interval between two starts.
+                # `next_start_at` returns None if reserved tasks need all the starts that the rate allows at once. The
+                # next start then depends on when those tasks start, which no hint announces. So the claim is tried
+                # again after the interval between two starts.
                 capacity.retry_by(gate.next_start_at(now_us) or now_us + budget.per_us // budget.starts)

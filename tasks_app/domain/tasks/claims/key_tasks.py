@@ -29,6 +29,7 @@ class KeyTask(NamedTuple):
 
 def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Read[list[KeyTask]]:
     """Returns up to the wanted number of tasks from each backlog, in one round trip."""
+    # The cheaper query reads one task, and joins the backlog's row, so that row must have been written.
     single: list[int] = []
     several: list[tuple[Backlog, int]] = []
     for backlog, count in wanted:

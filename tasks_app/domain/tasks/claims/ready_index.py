@@ -140,7 +140,7 @@ def rows_query(
         selects.append(sql)
         params += values
     if not selects:
-        return "SELECT 1 WHERE FALSE", params
+        return "SELECT 1 WHERE FALSE", params  # There is nothing to read, so this selects no rows.
     if len(selects) == 1:
         return selects[0], params
     return tx.dialect.union_all(selects), params

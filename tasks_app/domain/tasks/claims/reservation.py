@@ -155,10 +155,10 @@ def assign_tasks(
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
             continue
         if task.task_id in too_early:
-            isolation.postpone(task)
+            isolation.postpone(task)  # This is no crash isolation, but the task is hidden from claims in the same way.
             continue
-        # The tasks of a fairness key that runs slowly on this worker may not be prefetched. Such a task was not chosen,
-        # but it can have replaced one. The claim then stops, so that no later task overtakes it.
+        # The tasks of a fairness key that runs slowly on this worker may not be prefetched. The claim never chooses
+        # such a task, but may have locked it as a replacement. It then stops, so that no later task overtakes this one.
         if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
@@ -193,6 +193,7 @@ def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> Non
 
 
 def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
+    """Notes in the offer whether its task counts against a `max_running`, and whether few starts are left for it."""
     if capacity.limits.is_capped(offer.task):
         offer = replace(offer, is_exclusive=True)
     if capacity.limits.is_limited(offer.task):
@@ -216,7 +217,11 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
 
 
 def _may_start_ahead(task: TaskRow) -> bool:
-    """Whether the task can wait for a slot after its start, and still be retried if the worker is lost meanwhile."""
+    """Whether the task may be recorded as RUNNING while it still waits on the worker for a slot.
+
+    That wait would use up a timeout or deadline, and occupy a resource key. And if the worker is lost meanwhile, the
+    attempt counts, so the task must have a retry left.
+    """
     has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
     return can_survive_loss(task) and not has_time_limit and task.resource_ref is None
 

@@ -36,7 +36,8 @@ PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
 TRANSACTION_TASKS_MAX: Final = 50
 _SEPARATOR: Final = "~"
-# UNFINISHED means that the time ran out, and REFUSED that a descendant is outside the principal's scope.
+# The first pass reports no result for these tasks, because the second finds them again. UNFINISHED means that the time
+# ran out, and REFUSED that a descendant is outside the principal's scope.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
 # The events with which a task stops running without having been canceled.
 _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
@@ -147,7 +148,8 @@ def _cancel_next(
     task_ids, after = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
     # A resumable cancel ends a task after its descendants, so that the filter finds it again after a crash.
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
-    spared: set[str] = set()  # the `on_failure` and `on_settled` tasks that this cancel has caused
+    # Canceling a task can submit its follow-up task, which may match the filter too. Those are not canceled.
+    spared: set[str] = set()
     if wanted.parent_task_id is None:
         spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
     outcome_if_spared = Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED
@@ -169,7 +171,7 @@ def _cancel_next(
 
 
 def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, ended_since: int) -> int:
-    """Cancels the descendants of matching tasks that ended or became UNKNOWN before the second pass reached them.
+    """Cancels the descendants of each matching task that ended or became UNKNOWN before the second pass reached it.
 
     Returns how many it has canceled. The filter no longer finds such parents, so their events are searched.
     """

@@ -171,7 +171,8 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
     if mode != RetryMode.NEVER:
         with reading() as tx:
             added_by_waits = waits.count(tx, task.task_id)
-        # Each wait has raised `max_attempts` by one. The task is not locked, so the count may include later waits.
+        # Each wait has raised `max_attempts` by one, so subtracting them gives the original value. The task is not
+        # locked, so the count may include later waits. The result is therefore kept at 1 or more.
         attempts = max(task.max_attempts - added_by_waits, 1)
         attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
         retry = RetryPolicy(mode, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
@@ -199,7 +200,7 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
 def _expires_in_ms(task: Task) -> int | None:
     """Returns the period from a task's call to its deadline, or None if its caller set no deadline.
 
-    A placeholder (`records/placeholders.py`) has a deadline, but not one that the caller chose.
+    A placeholder has a deadline, but not one that the caller chose. It is recognized by its fixed delay and expiry.
     """
     if task.deadline_at is None:
         return None
@@ -269,7 +270,7 @@ def _mark_replayed(
 
 
 def was_undone(task: Task) -> bool:
-    """Whether `undo` canceled this task. Replaying both it and its original would do their work twice."""
+    """Whether `undo` canceled this replay: its original no longer names it. Replaying both would do the work twice."""
     if task.replayed_from is None or task.state != TaskState.CANCELED:
         return False
     return Task.objects.filter(task_id=task.replayed_from).exclude(replayed_as=task.task_id).exists()

@@ -86,7 +86,8 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
-    # `wait` is set if the last attempt ended by suspending the task. Such a wait cannot be cut short.
+    # `wait` is set if the last attempt ended by suspending the task. Such a wait cannot be cut short. If its own end
+    # has passed, the task is SCHEDULED only because its worker has postponed it or Orbit slows its restarts.
     wait = waits.current(row) if row.attempts else None
     if wait is not None:
         is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us

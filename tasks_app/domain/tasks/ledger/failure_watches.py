@@ -4,7 +4,7 @@ This is the server's side of `on_failure`. A *watch* is a row that asks for one 
 worker renews it. Workers poll with `watch`, and call `confirm` for the failures that they have handled. The ledger
 records failures with `record_statement`, in the transaction that ends the task.
 
-Servers of older versions record no failures. If one has run, `watch` searches the events for what it left out. Each
+Servers before 1.9.0 record no failures. If such an older server has run, `watch` searches the events for them. Each
 search must continue where the last one stopped. That time has no column of its own: a search that has reached time T
 sets the watch's `expires_at` to T + `_LIFETIME`, and `_complete_until` subtracts `_LIFETIME` again.
 """
@@ -43,7 +43,7 @@ UNDONE_REPLAY: Final = "the replay was undone"  # the reason of a cancel that is
 
 
 def watch(principal: Principal, handlers: Collection[str], *, after: str | None = None) -> list[str]:
-    """Starts or renews the watches of the handlers. Returns the IDs of their oldest unconfirmed failures."""
+    """Starts or renews the handlers' watches. Returns the oldest unconfirmed failures whose task IDs follow `after`."""
     now = to_datetime(database_now_us())
     watches = FailureWatch.objects.filter(namespace_id=principal.namespace_id, handler__in=handlers)
     active = list(watches.filter(expires_at__gt=now))

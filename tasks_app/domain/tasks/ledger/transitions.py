@@ -97,8 +97,8 @@ class Ledger:
         self._statements: list[Query] = []
         self._audit_entries: list[Sequence[Any]] = []
         self._events: list[EventRow] = []
-        self._begun: dict[str | None, Sequence[Any]] = {}  # by attempt
-        self._resources = resource_keys.Changes()
+        self._begun: dict[str | None, Sequence[Any]] = {}  # the rows of new attempts, by attempt ID
+        self._resources = resource_keys.Changes()  # to the permits and the waiting tasks of resource keys
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
         self._ended: list[TaskState] = []  # for the metrics
@@ -322,6 +322,7 @@ class Ledger:
             writes = []  # They have been sent.
         if is_last and self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
+        # A queue that has a count part of this server is counted there, instead of in the queue's own row.
         parts = count_parts.this_process.parts_in(queues)
         # `check_counters` takes the row counts of `counters`, and raises if a limit has kept one from matching.
         counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)

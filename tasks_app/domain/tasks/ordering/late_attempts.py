@@ -69,7 +69,10 @@ def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
 
 
 def _follows_late_attempts(task: TaskRow) -> bool:
-    """Whether to record that a late attempt still runs. Most tasks that are safe to repeat do not need that."""
+    """Whether to record that a late attempt still runs.
+
+    A task that is safe to repeat needs no such record, unless it is UNKNOWN or belongs to a sequence.
+    """
     return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.sequence_key is not None
 
 

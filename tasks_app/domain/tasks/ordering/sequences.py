@@ -206,7 +206,7 @@ def is_behind(task: Task | TaskRow) -> bool:
 
 
 def with_followers(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
-    """Returns the IDs of those tasks whose sequence a later task has joined."""
+    """Returns the IDs of the tasks that are not the last of their sequence. Canceling one may let the next start."""
     task_ids = sorted(task.task_id for task in tasks if task.sequence_key is not None)
     if not task_ids:
         return set()
@@ -220,7 +220,10 @@ def with_followers(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
 
 
 def delay_turns(tasks: Collection[TaskRow], until: int) -> None:
-    """Keeps the locked tasks that wait in a sequence from starting before a time, even if their turn comes."""
+    """Keeps the locked tasks that wait in a sequence from starting before `until`, even if they become the head.
+
+    A bulk cancel uses this for the tasks that it has yet to cancel.
+    """
     places = with_ids(SequencePlace, [task.task_id for task in tasks if is_behind(task)])
     due_at = to_datetime(until)
     places.filter(Q(due_at=None) | Q(due_at__lt=due_at)).update(due_at=due_at)

@@ -63,7 +63,10 @@ class TaskView:
 
     @property
     def restore_token(self) -> int | None:
-        """The fencing token for this task's follow-up tasks, if they may have run before a restore, or else None."""
+        """The fencing token that marks this task's follow-up tasks as possibly run already, or else None.
+
+        If the database was restored from a backup, a follow-up task may have run in the time that the restore erased.
+        """
         return token_after_ending(
             self.fencing_token,
             self.recovered_at,

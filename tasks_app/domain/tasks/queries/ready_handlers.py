@@ -1,4 +1,4 @@
-"""Lists the handlers that have READY tasks in each queue. It reads one index entry per handler and lane.
+"""Lists the handlers that have READY tasks in each queue. It reads one row of an index per handler and lane.
 
 The claim index sorts a queue's READY tasks by lane and then by handler. A *group* is the part of the index with one
 queue, lane and handler.
@@ -59,7 +59,7 @@ def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
             f" {join} orbit_handler own ON own.namespace_id = q.namespace_id WHERE {in_queues}"
             f" AND ({in_lane} LIMIT 1) = 1 AND ({in_lane} AND t.handler_ref = own.handler_ref LIMIT 1) = 1"
         )
-    # The walk skips from each handler to the next with one seek. It starts at -1, which is below every reference, and
+    # The walk skips from each handler to the next with one seek. It starts at -1, below every handler's ID, and
     # ends at NULL, when no handler follows.
     following = (
         f"SELECT CAST(t.handler_ref AS bigint) FROM {ready} AND t.queue_id = w.queue_id AND t.lane = w.lane"

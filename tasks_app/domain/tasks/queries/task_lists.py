@@ -37,7 +37,7 @@ def page(
             task_ids, cursor = _page_of_sequence(tx, sequence, wanted, conditions, limit=limit, after=before)
         elif wanted.parent_task_id is not None:
             task_ids, cursor = _page_of_children(tx, principal, wanted, conditions, limit=limit, before=before)
-        else:
+        else:  # With the newest first, the IDs before `before` come after it in the list.
             task_ids, cursor = find_ids(tx, principal, wanted, conditions, NEWEST_FIRST, limit=limit, after=before)
     return summaries(task_ids, with_results=wanted.with_results), cursor
 
@@ -54,7 +54,7 @@ def matching_ids(
         return [], None
     conditions.checked_per_task += also
     with reading() as tx:
-        if wanted.parent_task_id is not None:
+        if wanted.parent_task_id is not None:  # Children come newest first, so the next ones have lower IDs.
             return _page_of_children(tx, principal, wanted, conditions, limit=limit, before=after)
         return find_ids(tx, principal, wanted, conditions, OLDEST_FIRST, limit=limit, after=after)
 
@@ -62,7 +62,7 @@ def matching_ids(
 def _authorized_conditions(principal: Principal, wanted: TaskFilter) -> Conditions | None:
     """Checks that the caller may use the filter's queue. Returns the conditions, or None if no task can match."""
     if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)
+        queues.get(principal, wanted.queue_id)  # This raises NotFound or PermissionDenied.
     return conditions_of(principal, wanted)
 
 
@@ -77,6 +77,7 @@ def _page_of_children(
     id_or_reference = wanted.parent_task_id
     by_reference, reference_params = newest_task_query(principal.namespace_id, id_or_reference)
     of_parent = (f"c.parent_id = COALESCE(({by_reference}), %s)", [*reference_params, id_or_reference])
+    # In `children_sql`, `c` is the link from a parent to its child, and `t` is the child's task.
     child_conditions = [*conditions.combined(), of_parent]
     if before is not None:
         child_conditions.append(("c.child_id < %s", [before]))
@@ -113,6 +114,7 @@ def _page_of_sequence(
     if wanted.tag is not None:
         task_conditions.append(has_tag(wanted.tag))
     task_matches, task_params = all_of(task_conditions)
+    # Unlike a join, this subquery makes the database read the places `p` first, and look up the task of each.
     lookup = f"SELECT CASE WHEN {task_matches} THEN 1 END FROM orbit_task t WHERE t.task_id = p.task_id"
     member_conditions: list[Query] = [("p.sequence_id = %s", [sequence]), (f"({lookup}) = 1", task_params)]
     if after is not None:

@@ -1,8 +1,11 @@
 """Explains why a task is waiting: the first claim condition that is not met, and when or how it will be met.
 
 `explain` checks, in this order, the task's sequence, its time (`by_time`), the pauses and limits (`by_conditions`), and
-the workers' slots (`by_slots`). If none of them stops the task, it counts the tasks ahead of it. Each `by_…` function
-returns a reason or None. Those three get their inputs as arguments, so that `ready_reasons.py` can use them for lists.
+the workers' slots (`by_slots`). Each check returns a reason or None. If none stops the task, `explain` counts the tasks
+ahead of it. The three named checks get their inputs as arguments, so that `ready_reasons.py` can use them for lists.
+
+An attempt can end by suspending its task, for example until a signal arrives. The task's *wait row*, `task.wait`, then
+says what it waits for. The row stays after the wait is over, until the next suspension replaces it.
 
 The rows are read separately and without locks, so the result may be out of date. Use it only for display.
 """
@@ -75,7 +78,7 @@ class Worker:
     resource_keys: bool  # whether it takes tasks with a resource key
     capacity: int  # its number of slots
     normal_reserved_slots: int = 0  # the slots that urgent tasks, those with a priority above 0, must not use
-    steps: bool = False  # whether it takes tasks with recorded steps
+    steps: bool = False  # whether it can resume a task that has recorded steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +87,7 @@ class ClaimConditions:
 
     now_us: int
     pause: HandlerPause | None  # of its handler
-    key_gate: KeyGate | None  # None if it has no fairness key
+    key_gate: KeyGate | None  # the limits of its fairness key, and how far they are used; None without a key
     workers: Sequence[Worker] | None  # those that can run it; None if no lookup of workers is registered
 
 
@@ -177,9 +180,10 @@ def by_time(task: Task, now_us: int) -> Waiting | None:
     """Returns the reason of a task that is not due yet, or that a worker has yielded for a while."""
     now = to_datetime(now_us)
     if task.available_at > now:
-        # A task in BACK_OFF waits for a retry or has snoozed. A wait row outlasts its wait, so it counts only if the
-        # last attempt wrote it.
+        # A task in the lane BACK_OFF waits for a retry or has snoozed. It may have a wait row too, but these two
+        # cases have reasons of their own, so the row is ignored.
         wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
+        # A row that an earlier attempt wrote belongs to a wait that is over.
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
             return Waiting(Reason.WAITS, _waits_for(task, wait))
         reason = Reason.SNOOZED if _is_snoozed(task) else Reason.NOT_DUE
@@ -214,7 +218,7 @@ def _needs_of(task: Task) -> dict[str, str]:
     needs = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
     if task.resource is not None:
         needs["resource_key"] = task.resource.resource_key
-    if task.steps >= Steps.RECORDED:
+    if _has_recorded_steps(task):
         needs["steps"] = "recorded"
     return needs
 
@@ -251,7 +255,8 @@ def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
     """Returns what a suspended task waits for: a time, signals or children."""
     detail: dict[str, Any] = {}
     if wait.until is not None:
-        # If the task is postponed or throttled, it resumes at `available_at`, later than its own wait ends.
+        # The task can resume later than it asked to, at `available_at`. That happens if its worker has postponed it,
+        # or if Orbit slows it down because it keeps restarting without progress.
         detail["until"] = format_rfc3339(max(wait.until, task.available_at))
     signals = json.loads(wait.signals)
     if signals:
@@ -295,9 +300,12 @@ def _by_fairness_key(task: Task, gate: KeyGate | None, now_us: int) -> Waiting |
             detail = {"fairness_key": key, "running": gate.running, "max_running": gate.max_running}
             return Waiting(Reason.KEY_LIMIT, detail)
         case ClosedReason.START_RATE if gate.budget is not None:
-            # The gate gives no time if reserved tasks will use all the starts that the rate allows. The allowance
-            # refills once they start, which is now at the earliest, so the estimate is one interval from now.
-            next_at = gate.next_start_at(now_us) or now_us + gate.budget.per_us // gate.budget.starts
+            next_at = gate.next_start_at(now_us)
+            if not next_at:
+                # Reserved tasks will use all the starts that the rate allows at once. A further start is allowed one
+                # interval after they start, and they start now at the earliest.
+                interval_us = gate.budget.per_us // gate.budget.starts
+                next_at = now_us + interval_us
             return Waiting(Reason.KEY_START_RATE, {"fairness_key": key, "next_at": next_at})
     return None
 
@@ -325,6 +333,7 @@ def _with_holders(task: Task, waiting: Waiting) -> Waiting:
 
 
 def _gate_of(row: Application | Queue) -> Gate:
+    """Returns the row's limit on running tasks, its count of them, and the `budget` of starts under its start rate."""
     return Gate(row.max_running, row.running, budget_of(row))
 
 
@@ -333,8 +342,13 @@ def _can_run(worker: Worker, task: Task) -> bool:
         task.queue_id in worker.queue_ids
         and (task.handler.handler, task.handler.handler_version) in worker.handlers
         and (worker.resource_keys or task.resource is None)
-        and (worker.steps or task.steps < Steps.RECORDED)
+        and (worker.steps or not _has_recorded_steps(task))
     )
+
+
+def _has_recorded_steps(task: Task) -> bool:
+    """Whether the task has begun or completed a step. The lower values of `Steps` are NONE and SIGNALS."""
+    return bool(task.steps >= Steps.RECORDED)
 
 
 def used_slots(workers: Collection[Worker]) -> UsedSlots:
@@ -351,7 +365,7 @@ def by_slots(task: Task, workers: Sequence[Worker] | None, used: UsedSlots) -> W
         return None
     for worker in workers:
         total, urgent = used.get(worker.session_id, (0, 0))
-        # An urgent task must leave the slots that the worker reserves for normal ones.
+        # An urgent task must leave the slots that the worker keeps for normal ones.
         priority_allows = task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots
         if total < worker.capacity and priority_allows:
             return None
@@ -365,9 +379,10 @@ def _ahead(tx: Tx, task: Task) -> int:
     Fairness keys take turns, so only tasks with the same key are ahead. Tasks without a key count as one group.
     """
     same_key, key_params = _same_key_condition(task)
-    index = "task_of_fairness_key" if same_key else "task_to_claim"
+    counts_within_key = same_key != ""
+    index = "task_of_fairness_key" if counts_within_key else "task_to_claim"
     # Some engines follow this index only if ORDER BY begins with the key's column.
-    key_order = tx.dialect.null_order("fairness_key") if same_key else ""
+    key_order = tx.dialect.null_order("fairness_key") if counts_within_key else ""
     hint = tx.dialect.force_index(index)
     in_lane = f"orbit_task{hint} WHERE queue_id = %s AND state = %s{same_key} AND lane = %s"
     # This condition selects the tasks that precede `place` in the dispatch order.
@@ -379,9 +394,9 @@ def _ahead(tx: Tx, task: Task) -> int:
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
     total = 0
     paused = paused_handlers.in_queue(tx, task.queue_id)
-    for lane in (Lane.OPEN, Lane.KEYED):  # the lanes that claims read
+    for lane in (Lane.OPEN, Lane.KEYED):  # Claims read these two: tasks without and with a resource key.
         prefix = [task.queue_id, TaskState.READY.value, *key_params, lane.value]
-        # The loop steps from each handler with READY tasks to the next. 0 is below every reference.
+        # The loop steps from each handler with READY tasks to the next. Handlers' integer IDs are above 0.
         handler_ref = 0
         while total <= AHEAD_MAX:
             row = tx.row(

@@ -37,7 +37,7 @@ def open_inquiry(
     step: str | None = None,
     ending: TaskState | None = None,
 ) -> None:
-    """Opens an inquiry that is due at once. It replaces an earlier one, but keeps the count of retries.
+    """Opens an inquiry that is due at once. It replaces an earlier one, but keeps how often those restarted the task.
 
     `after_ms` is how long the attempt's calls to other systems may take to arrive. `step` names the open step to ask
     about. `ending` is the final state that the task gets if the answer is that nothing was committed.
@@ -108,7 +108,8 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
     """Returns the kind of inquiry that must precede an unsuccessful ending, if atomic work may have committed."""
     if _may_have_committed(row, is_being_lost=is_being_lost):
         return InquiryKind.ATOMIC
-    if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:  # A task with steps is never atomic.
+    # Any other doubt comes from a restore. It does not concern a task with steps, because that is never atomic.
+    if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:
         return None
     # A restore may have erased an atomic attempt that committed, so it matters whether the handler is atomic. If the
     # last known attempt was atomic, it is. If that attempt was not, but ran before the restore, the handler may have

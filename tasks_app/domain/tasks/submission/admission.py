@@ -66,7 +66,7 @@ class QueueRow(NamedTuple):
     application_max_unfinished: int | None
     application_unfinished: int
     deleted_at: int | None
-    has_standing_cancels: bool  # whether a bulk cancel in its namespace may cover one of the submissions
+    has_standing_cancels: bool  # whether a standing cancel in its namespace may cover one of the submissions
 
     def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
         """Returns the error if no further task fits. This only avoids writes: the guarded counter updates decide."""
@@ -88,7 +88,7 @@ class Snapshot(NamedTuple):
     parents: Mapping[str, TaskRow]  # locked
     debounce_groups: DebounceGroups  # locked; `admit` adds the new tasks to them
     unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
-    cancels: Sequence[Order]  # the bulk cancels that may cover submissions which were waiting in an outbox
+    cancels: Sequence[Order]  # the standing cancels that may cover submissions which were waiting in an outbox
     sequence_room: SequenceRoom  # counts the tasks that wait in a sequence for a submission's ancestors
 
 
@@ -211,6 +211,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
     _raise_if_error(snapshot.unique_keys.refusal(tx, submission))
+    # A task needs no room under a quota if it replaces a debounced task, or if it ends on arrival.
     adds_unfinished_task = debounce_group is None and canceled_by is None and not NewTask(submission, task).has_expired
     if adds_unfinished_task and not submission.ignores_quotas:
         _raise_if_error(_quota_error(snapshot, submission))
@@ -255,7 +256,7 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
 
 
 def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
-    """Returns the bulk cancel that applies to a task which was still in an outbox when it was ordered, if any."""
+    """Returns the standing cancel that covers the task, if any. Only a task from an outbox can have one."""
     if submission.enqueued_at is None:
         return None
     if submission.request.delay_ms:  # A cancel of scheduled tasks covers it even if its delay has passed since.
@@ -316,7 +317,8 @@ def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None
 def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) -> TaskRow | None:
     """Returns the parent task, or None if the request names none.
 
-    Raises FailedPrecondition if the parent is not running under the given fencing token, or is a flow being canceled.
+    Raises FailedPrecondition if the parent is not running under the given fencing token. The same error is raised if
+    the parent is being canceled and is a *flow*: a chain, a group or a chord.
     """
     if request.parent_task_id is None:
         return None

@@ -85,7 +85,10 @@ def _has_policy_changed(principal: Principal, since: Record) -> bool:
 
 
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:
-    """Returns the call digest to store with the record, or None. Only a key that the caller chose needs one."""
+    """Returns the call digest to store with the record, or None. Only a key that the caller chose needs one.
+
+    Replays, schedules, children and keys that the SDK has generated get None.
+    """
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
     if is_outbox_key(submission.key) or is_direct_key(submission.key):  # The SDK has generated the key.

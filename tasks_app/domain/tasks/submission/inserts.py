@@ -125,7 +125,7 @@ def _move_on_arrival(
     """Makes the state changes that cannot wait until after the commit.
 
     - A debounced task that was replaced is canceled. One flush counts both tasks, so the new one fits a full queue.
-    - A new task that a bulk cancel covers is canceled.
+    - A new task is canceled if a standing cancel covers it, or if its parent's whole tree was canceled.
     - One that may have run before a restore, and must not run twice, becomes UNKNOWN.
     - One whose deadline passed in an outbox becomes EXPIRED.
     """
@@ -185,7 +185,10 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], tasks: Sequenc
 
 
 def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References, claimed: set[str]) -> None:
-    """Notifies the scheduler of the ready tasks that are not `claimed` yet, and counts all tasks in the statistics."""
+    """Publishes a hint for each ready task, and counts all tasks in the statistics.
+
+    WORK_ADDED wakes the claim scheduler. A task that this transaction has `claimed` already gets TASK_CHANGED instead.
+    """
     hints = []
     for new in new_tasks:
         if new.task.state is not TaskState.READY or new.canceled_by is not None or new.has_expired:
@@ -315,7 +318,10 @@ def _tier(principal: Principal, task: TaskView) -> int:
 
 
 def _handler_ref(new: NewTask, references: References) -> int:
-    """Returns the reference of the task's handler. A replay that inherits steps brings its own."""
+    """Returns the integer ID of the task's handler.
+
+    A replay that inherits steps brings another ID: that of the handler's variant for workers that support steps.
+    """
     return new.submission.handler_ref or references.handlers[new.task.handler, new.task.handler_version]
 
 

@@ -1,4 +1,4 @@
-"""Turns a request that a Django project has stored in its outbox into a submission, or into the task of a plan.
+"""Turns a request that a Django project has stored in its outbox into a submission, or into a schedule's task.
 
 A stored request differs from that of the HTTP API in one member: it has `queue`, a name or an ID, instead of
 `queue_id`. This module replaces that member, and leaves the JSON text of the others unchanged.
@@ -34,7 +34,7 @@ def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRe
 
 
 def plan_task_of(principal: Principal, request: str) -> str:
-    """Returns the request as the `task` of a plan's definition. Raises OrbitError."""
+    """Returns the request as the `task` in the definition of a schedule (a *plan*). Raises OrbitError."""
     members = _members(request, partial(_queue_id, principal, queues_by_name(principal.namespace_id)))
     # This token marks a task that may have run before a restore. The runs of a new definition are all in the future.
     members.pop("restore_token", None)

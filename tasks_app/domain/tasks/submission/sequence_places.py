@@ -42,7 +42,7 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
         if not took_place_of_original:
             sequence.last_position += 1
             places.append(Place(task.task_id, sequence.sequence_id, sequence.last_position, due_at))
-        becomes_head = sequence.head_id in (_NO_HEAD, original)
+        becomes_head = sequence.head_id in (_NO_HEAD, original)  # The sequence is new, or its head is being replayed.
         if becomes_head:
             sequence.head_id, sequence.halted_at = task.task_id, None
         else:

@@ -43,14 +43,14 @@ class Submission:
     replayed_from: str | None = None  # for a replay: the ID of the original task
     replayed_parent_id: str | None = None  # for a replay: the original's parent
     origin: str | None = None  # for a replay: the original's origin, which identifies its work apart from its ID
-    plan_id: str | None = None
+    plan_id: str | None = None  # the recurring schedule that submits the task, if any
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
-    # With these hooks, a replay marks its original and a plan records its firing in the same transaction. They do not
+    # With these hooks, a replay marks its original and a schedule records its run in the same transaction. They do not
     # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
     before_insert: Callable[[Tx, TaskView], None] | None = None
     after_insert: Callable[[Tx, TaskView], None] | None = None
-    handler_ref: int | None = None  # overrides the handler's reference, for a replay that inherits recorded steps
+    handler_ref: int | None = None  # overrides the handler's integer ID, for a replay that inherits recorded steps
     fencing_token: int = 0  # 0, or the time of a recovery, which marks that the task may have run before the restore
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
     if_held: IfHeld = IfHeld.JOIN
@@ -93,7 +93,7 @@ class Accepted:
 
     receipt: Receipt
     task: TaskView | None
-    canceled_by: Order | None = None  # a bulk cancel that covers the new task
+    canceled_by: Order | None = None  # the standing cancel, or the cancel of its parent's tree, that covers the task
     has_joined: bool = False  # the idempotency key is new, and the receipt is that of the unique key's holder
 
 
@@ -115,7 +115,7 @@ class NewTask(NamedTuple):
 
     submission: Submission
     task: TaskView
-    canceled_by: Order | None = None
+    canceled_by: Order | None = None  # If set, the task is canceled as soon as it is inserted.
 
     @property
     def has_expired(self) -> bool:

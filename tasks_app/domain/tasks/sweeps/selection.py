@@ -23,7 +23,7 @@ from tasks_app.runtime.overload import Load
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the server is overloaded
-FLOODING_SHARE_MAX = 10  # rows of an application that is flooding the server
+FLOODING_SHARE_MAX = 10  # rows of an application that sends more requests than the server can queue
 APPLICATIONS_PER_BATCH = 50
 LOOKAHEAD_US = US_PER_SECOND  # how far ahead `expected` looks; longer than the interval between two sweeps
 LOCKED_SECONDS = 2.0  # how long a locked row is skipped, so that the rows behind it are swept

@@ -68,8 +68,8 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
         first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
         # These tasks must not start yet, because a canceled task with the same unique key is still running.
         waiting = stopping.with_key_of_stopping_task(tx, first_starts)
-        # A due task is held back if a worker has postponed it, or if its restarts are throttled. This has the time at
-        # which each such task first became due, by ID.
+        # A due task is held back if a worker has postponed it, or if it keeps restarting without progress and so is
+        # throttled. `due_since` has the time at which each such task first became due, by ID.
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for row in rows.values():

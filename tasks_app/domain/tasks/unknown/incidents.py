@@ -122,7 +122,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
     """
     # `attention` is a generated column that repeats this state, so that a small index can list these tasks.
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
-    unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
+    unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))  # No final state: only unfinished tasks.
     # `starts` is the relation from a task to its attempts.
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]

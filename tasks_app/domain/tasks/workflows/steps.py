@@ -153,7 +153,7 @@ class TaskSteps:
     def report(self, item: StepItem) -> Answer:
         """Applies a worker's report: RECORDED or ALREADY. Raises StepRefused."""
         step = self.steps.get(item.name)
-        before = StepState.UNDONE if step is None else step.state
+        before = StepState.UNDONE if step is None else step.state  # A step without a row counts as not done.
         after = StepState.OPEN if item.event is StepEvent.BEGUN else StepState(item.event.value)
         result = (item.result or "null") if item.event is StepEvent.DONE else None
         if step is not None and (step.state, step.result, step.attempt) == (after, result, self.row.attempts):

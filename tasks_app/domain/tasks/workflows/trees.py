@@ -46,7 +46,7 @@ class Scope(Enum):
 
     TASK = auto()  # the task alone; a chain, a group or a chord (a *flow*) counts as CHILDREN
     CHILDREN = auto()  # also the descendants that exist now
-    TREE = auto()  # also their replays and later children, and the task may have ended
+    TREE = auto()  # also their replays and the children submitted later; the task itself may have ended already
 
 
 class Outcome(Enum):
@@ -205,7 +205,8 @@ class _Pass:
             except OrbitError as error:
                 done.errors[task_id] = error
                 continue
-            # A spared root that was already asked to stop still takes part, so that its request can get the tree mark.
+            # With `spares_root`, the root is left alone. But if it was already asked to stop, it still takes part, so
+            # that the request can get the tree mark.
             if not cancel.spares_root or row.cancel_requested_at is not None:
                 rows.append(row)
         done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)

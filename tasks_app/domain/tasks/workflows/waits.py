@@ -103,7 +103,7 @@ def _event_data(row: TaskRow, wait: Wait) -> dict[str, Any]:
 def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
     """Returns when each of the postponed or throttled tasks among `rows` was due, by ID.
 
-    Their aging and their time in the queue count from then.
+    Their place in the dispatch order and their time in the queue count from then.
     """
     resuming = {row.task_id: row for row in rows if row.state is TaskState.SCHEDULED and row.attempts}
     if not resuming:
@@ -166,7 +166,10 @@ def wake(ledger: Ledger, row: TaskRow) -> None:
 
 
 def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
-    """Makes a locked task that waits for its children resume by `until`, and no longer when they end."""
+    """Makes a locked task that waits for its children resume by `until`, and no longer when they end.
+
+    A cancel uses this for a parent that it has yet to reach, so that canceling the children does not wake the parent.
+    """
     wait = current(row) if row.attempts else None
     if wait is not None and wait.child_id is not None:
         ledger.also("UPDATE orbit_wait SET child_id = NULL WHERE task_id = %s", [row.task_id])
@@ -174,7 +177,7 @@ def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
 
 
 def current(row: TaskRow) -> models.Wait | None:
-    """Returns the wait that a locked task is in, if any."""
+    """Returns the wait that a locked task is in, if any. A retry or a snooze, in the lane BACK_OFF, is not a wait."""
     if row.state is not TaskState.SCHEDULED or row.lane == Lane.BACK_OFF:
         return None
     return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()

@@ -63,7 +63,7 @@ def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Cal
     """Whether the call belongs to this inquiry and this revision of the task, and the worker may answer it."""
     return (
         inquiry.asked_at is not None
-        and inquiry.kind != InquiryKind.RESTORED  # Asking a worker replaces this kind, so none was asked yet.
+        and inquiry.kind != InquiryKind.RESTORED  # This kind changes when it is first asked, so it was not asked.
         and call.revision == row.revision
         and from_datetime(inquiry.opened_at) <= call.began_at <= from_datetime(inquiry.asked_at)
         and respondent.can_answer(Subject(inquiry.queue_id, inquiry.handler_ref, inquiry.kind))
@@ -80,6 +80,7 @@ def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply
             return _record(tx, inquiry, reply)
         # NOT_DONE makes the task run again, unless it has a deferred ending, was canceled or has expired.
         restarts = inquiry.ending is None and row.cancel_requested_at is None and not row.is_past_deadline(tx.now_us)
+        # A restart is refused if an ancestor was canceled, or if inquiries have restarted this work too often.
         if restarts and (_has_canceled_ancestor(row) or not _use_retry(inquiry)):
             inquiry.due_at = None  # Stop asking, and leave the task to an operator.
             return _record(tx, inquiry, reply)

@@ -159,7 +159,7 @@ class Credentials:
             return self.queues[queue]
         except LookupDenied as denied:
             raise self.lookup_denied(queue, place=place) from denied
-        except KeyError:
+        except KeyError:  # It is not a known name, so it may be an id.
             if is_id(queue):
                 return queue
         reason = f"{queue!r} is not a queue id or a known queue name; known names: {self._known_names}"

@@ -46,6 +46,7 @@ def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) 
 
 
 def checked_integer(value: object, what: str, lowest: int, highest: int) -> int:
+    """Return `value` if it is an integer in the range. Raises ConfigError, whose message begins with `what`."""
     if type(value) is not int or not lowest <= value <= highest:
         raise ConfigError(f"{what} must be an integer from {lowest} to {highest}, not {value!r}")
     return value

@@ -29,6 +29,8 @@ def printed_forms(text: str) -> Iterator[str]:
         # The parser raises if the text is no value of its type.
         with suppress(ValueError, ArithmeticError):
             value = parse(text)
+            # Parsers also accept other spellings, but only Orbit's own can stand for an argument. A Decimal is printed
+            # as it is sent, so it has no other form.
             if text_form(value) == text and not isinstance(value, Decimal):
                 forms = [value.hex] if isinstance(value, UUID) else [str(value), repr(value)]
                 yield from forms

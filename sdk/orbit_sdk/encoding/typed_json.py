@@ -192,7 +192,7 @@ def _literal(choices: tuple[Any, ...], value: Any) -> Any:
 
 
 def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
-    """Read an array, each element with the next of `readers`."""
+    """Read an array, each element with the next of `readers`. That iterable may be endless."""
     elements = _array(value)
     found: list[Any] = []
     try:

@@ -110,6 +110,7 @@ def _is_dataclass(value: object) -> bool:
 
 def _is_lazy(value: object) -> bool:
     """Return whether the value is one of Django's lazy translations. This does not import Django."""
+    # If Django is not loaded, `getattr` returns the empty tuple, of which nothing is an instance. `_is_model` is alike.
     return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
 
 

@@ -128,8 +128,9 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     if 200 <= status < 300 and "data" in envelope and "error" not in envelope:
         return Answer(status=status, request_id=request_id, data=envelope["data"])
     if status >= 400 and "data" not in envelope:
-        with suppress(TypeMismatch):
+        with suppress(TypeMismatch):  # A malformed error object leads to the UnverifiableResponse below.
             refusal = read(Refusal, envelope.get("error"), "error")
+            # An unknown path may mean that the base URL is wrong. `explain_path` returns the likely mistake, or None.
             if refusal.message.startswith("no such path") and (mistake := explain_path(response.server_url)):
                 refusal = replace(refusal, message=f"{refusal.message}: {mistake}")
             raise api_error(status=status, request_id=request_id, server_url=response.server_url, **vars(refusal))

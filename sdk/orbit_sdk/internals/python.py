@@ -1,4 +1,9 @@
-"""Everything that relies on names that the standard library does not document."""
+"""Everything that relies on names that the standard library does not document.
+
+A worker forks child processes, and must reset in each what it has inherited. It also runs the steps of the
+interpreter's exit itself. Python has no public API for either, so the worker calls the small functions here. The two
+tables list the private names, so that a check at startup can report those that a new Python has dropped.
+"""
 
 import atexit
 import logging
@@ -64,6 +69,7 @@ def forget_atexit_handlers() -> None:
 
 
 def reopen_log_file(handler: logging.FileHandler) -> None:
+    """Open the handler's file anew, and close its previous stream."""
     if (previous := handler.setStream(handler._open())) is not None:
         previous.close()
 
@@ -120,6 +126,7 @@ def run_atexit_handlers() -> None:
 
 
 def members_of(members: weakref.WeakSet[T]) -> list[T]:
+    """Return the set's live members. Iterating over the set itself fails if another thread changes it meanwhile."""
     references = members.data.copy()  # type: ignore[attr-defined]
     return [member for reference in references if (member := reference()) is not None]
 

@@ -46,7 +46,8 @@ def begin(fencing_token: str, origin: str | None) -> None:
 
     Call this in the attempt's own `contextvars` context. If another attempt woke the worker, that context may be a copy
     of the other attempt's, whose values must not be kept.
-    `origin` identifies the task's work as `<digest>:<time of acceptance in seconds>`.
+    `origin` comes with the server's offer, and has the form `<digest>:<time of acceptance in seconds>`. Only the time
+    is used here.
     """
     _scope.set(_EMPTY)
     follows_recovery = len(fencing_token) == _RAISED_TOKEN_DIGITS

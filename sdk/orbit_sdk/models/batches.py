@@ -156,6 +156,7 @@ def _result(item: _Item, *, replay: bool) -> BatchItemResult:
     # An item has exactly one of the two, and that is the receipt if and only if the item was accepted.
     if has_receipt == has_error or has_receipt != (item.status is BatchStatus.ACCEPTED):
         raise UnverifiableResponse(f"the fields of item {item.index} do not match the status {item.status}")
+    # For a status that is not in the table, `get` returns the item's own code, so every code passes.
     if item.error is not None and item.error.code != _CODE_OF_STATUS.get(item.status, item.error.code):
         raise UnverifiableResponse(f"item {item.index} is {item.status} with the code {item.error.code}")
     if replay and item.source_task_id is None:

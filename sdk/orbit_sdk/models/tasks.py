@@ -151,7 +151,8 @@ class SubmitTask:
         }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             converted["restore_token"] = attempt_scope.current().restore_token
-        # The payload is added afterwards, because it is sent even if it is None.
+        # Fields that are None are left out, and so is `sensitive=False`. The payload is dropped here and added last,
+        # because it is sent even if it is None.
         given = without_none({**vars(self), **converted, "sensitive": self.sensitive or None, "payload": None})
         return {**given, "payload": self.payload}
 

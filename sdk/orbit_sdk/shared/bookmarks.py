@@ -82,6 +82,7 @@ class Bookmarks:
         ((next_id, age),) = self._query(_HORIZON)
         self._next_ids.append(next_id)
         oldest_needed_id = next_id - age
-        # If the oldest snapshot needs an ID that had been reached at the earliest remembered check, it dates from then.
+        # Transaction IDs rise with time. If the oldest snapshot needs an ID that was already reached at the earliest
+        # remembered check, that snapshot has existed since then.
         has_lasted = len(self._next_ids) > _CHECKS_UNTIL_OLD and oldest_needed_id <= self._next_ids[0]
         self.has_old_snapshot = has_lasted and age >= _TRANSACTIONS_MIN

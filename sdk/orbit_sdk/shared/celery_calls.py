@@ -47,7 +47,8 @@ def celery_call(payload: str) -> CeleryCall | None:
             is_hidden = False
         case _:
             return None
-    # Celery's own description of a signature argument would reveal what that signature hides.
+    # An argument can be a signature that hides its own arguments. Celery's description of the outer call would reveal
+    # those, so the descriptions in the headers are then not used.
     reprs = {} if has_hiding_signature([document.get("args"), document.get("kwargs")]) else headers
     argsrepr, kwargsrepr = str(reprs.get("argsrepr", "…")), str(reprs.get("kwargsrepr", ""))
     return CeleryCall(str(headers.get("id", "")), argsrepr, kwargsrepr, bool(is_hidden), "args" in document)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Protocol, Self
 
 CHECK_SECONDS = 1.0  # for how long a running process relies on a comparison
-HISTORY_MAX = 256  # of servers and of keys; a process adds its own again if they were forgotten
+HISTORY_MAX = 256  # how many servers, and how many keys, are stored; a process adds its own again if dropped
 OUTBOX_VARIABLE = "_ORBIT_PROJECT_OUTBOX"  # A project passes its fingerprint in it to the server's `orbit_recover`.
 _LOADED = " loaded "  # separates a MySQL server from the time at which its table was created
 
@@ -59,7 +59,7 @@ class Fingerprint:
         """Return whether this database is a copy of the one whose fingerprint is stored in it."""
         if set(self.places).isdisjoint(stored.places):
             return True
-        for version, cluster in self.clusters.items():
+        for version, cluster in self.clusters.items():  # A version without a stored ID is no evidence of a copy.
             if stored.clusters.get(version, cluster) != cluster:
                 return True
         return not self._is_on_server_of(stored) and set(self.keys).isdisjoint(stored.keys)
@@ -163,6 +163,6 @@ def _row(connection: Connection, sql: str, *params: str) -> Sequence[object]:
         return cursor.fetchone()
 
 
-def _appended(known: list[str], found: list[str]) -> list[str]:
+def _appended(older: list[str], newer: list[str]) -> list[str]:
     """Return both lists without repetitions, limited to the last HISTORY_MAX members."""
-    return list(dict.fromkeys([*known, *found]))[-HISTORY_MAX:]
+    return list(dict.fromkeys([*older, *newer]))[-HISTORY_MAX:]

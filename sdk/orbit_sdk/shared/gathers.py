@@ -37,7 +37,8 @@ def unrecorded_parts(
 
     parts = {}
     for gather, task_ids in sorted(submitted.items()):
-        # Leave out what the recorded parts list. The loop ends with the first name that is free.
+        # Parts are numbered from 1. Go through the recorded ones, and drop the children that they list. The loop ends
+        # at the first unused name, which the new part gets.
         part_number = 1
         while (name := _part_name(gather, part_number)) in steps:
             for position in _positions_in(result_of(name), task_ids):

@@ -50,7 +50,7 @@ class OnlineIndexes:
         # lock is free. `drop` needs no such shortcut, because a concurrent drop does not wait for snapshots.
         if self._is_small and not self._connection.in_atomic_block:
             self._execute_unless_locked(f"{create} INDEX {target}")
-        if not self._is_usable(name):
+        if not self._is_usable(name):  # The plain build was not tried, or did not get its lock.
             self._execute(f"{create} {self._index_keyword} {target}")
 
     def drop(self, name: str) -> None:

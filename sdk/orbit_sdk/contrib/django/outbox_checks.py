@@ -113,7 +113,7 @@ def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
         command = f"manage.py orbit_outbox_relay --database {alias}"
         backend = alias_in(destination)
         hint = f"Run `{command}`." if backend == MAIN else f"Run `{command} --backend {backend}`."
-        # A destination is an alias in TASKS, or MAIN. This suffix reserves its entries for the development server.
+        # A destination is an alias in TASKS, or MAIN. The suffix marks entries for the development server.
         if destination.endswith(DEVELOPMENT):
             hint = f"They are for the development server, so use its settings. {hint}"
         elif destination not in (MAIN, *map(destination_of, orbit_backends())):

@@ -11,8 +11,9 @@ the due commands in pages (`due_commands.py`), and delivers each page in three s
 
 The commands of one transaction are a *group*, which can fill several pages. Suppose that a group cancels all the tasks
 of a sequence. If the first page ended the head, a task on the second page could start before its own cancel arrives.
-So for a group that continues beyond the page, the *cut group*, the relay asks Orbit to *defer* such cancels. It moves
-the deferred cancels to the end of their group, and sends them again there (docs/internals/decisions/cancels.md).
+A group that continues beyond the page is the *cut group*. For its cancels, the relay sets `defer`: Orbit then leaves a
+task alone if other tasks wait for it, and answers DEFERRED. The relay moves those cancels to the end of their group,
+and sends them again there (docs/internals/decisions/cancels.md).
 """
 
 import json
@@ -314,7 +315,7 @@ class RoundDelivery(Delivery[TaskT]):
 def _split_into_requests(cancels: Sequence[_Cancel]) -> list[list[_Cancel]]:
     """Return the cancels of each request. Groups share one request, except that each group with a tree has its own.
 
-    A tree can take many rounds, and must not delay the second pass of other groups.
+    Canceling a tree can take many rounds. That must not delay the deferred cancels of other groups.
     """
     groups_with_trees = {cancel.due.group for cancel in cancels if is_tree(cancel.command.payload)}
     requests: dict[datetime | None, list[_Cancel]] = defaultdict(list)

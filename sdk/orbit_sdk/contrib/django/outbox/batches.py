@@ -135,7 +135,8 @@ def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> dateti
 
     This is faster than `outbox.add`, because it usually builds no model instance.
     """
-    if task.sensitive or task.tags or task.sequence_key:
+    has_related_rows = task.sensitive or task.tags or task.sequence_key
+    if has_related_rows:  # Rows in other tables need the entry's ID, which the plain INSERT does not return.
         return outbox.add(key, task, is_new=True, backend=backend).created_at
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     entry = NewEntry(key, True, outbox.encode_request(task), outbox.sending_priority(task), keys_of(task))
@@ -172,7 +173,7 @@ def _require_same_call(
     try:
         outbox.require_same(existing, entry)
     except outbox.OutboxConflict as conflict:
-        if conflict.entry is None:  # The key is taken by an entry of another destination.
+        if conflict.entry is None:  # The key is taken for another destination, so no other form can match.
             raise
         outbox.require_same_call(existing, [outbox.decode_request(entry.request), *other_forms(index)], definition)
 
@@ -239,7 +240,7 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 def _supersede_overtaking(inserted: Sequence[NewEntry], last_key_by_group: Mapping[str, str], alias: str) -> None:
     """Mark entries as superseded if they were inserted after the last call of their debounce group.
 
-    The last call of a group must win, and relays take the entry with the highest ID for that call. But `_in_lock_order`
+    The last call of a group must win, and relays treat the highest ID as the last call. But `_in_lock_order`
     can give an earlier call a higher ID, which would then run instead.
     """
     inserted_keys: set[str] = set()

@@ -23,8 +23,8 @@ from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.statements import by_index, id_list
 from orbit_sdk.shared.outbox.table import COMMAND_TABLE, ENTRY_TABLE
 
-# Tells `atomic/holds.py` about new commands, because the plain SQL of `store` sends no `post_save`. The sender is the
-# connection, and the arguments are the commands' `references` and `created_at`.
+# Announces new commands, because the plain SQL of `store` sends no `post_save`. `atomic/holds.py` receives it. The
+# sender is the connection, and the arguments are the commands' `references` and `created_at`.
 stored = Signal()
 
 
@@ -40,7 +40,7 @@ class Entry(NamedTuple):
 def find_entries(references: Collection[str]) -> dict[str, Entry]:
     """Return the entries that exist, by reference.
 
-    As in `entries.with_reference`, each engine needs its own condition to use the index.
+    This is a search for prefixes of `key_digest`. Each database engine needs its own form of it to use the index.
     """
     if not references:
         return {}

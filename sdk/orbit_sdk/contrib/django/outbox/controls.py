@@ -56,7 +56,8 @@ class OutboxControl:
         with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)  # On SQLite, this takes the write lock before the first read.
             entry = self._entry_to_cancel()
-            if not is_autocommit or _is_unsent(entry):
+            needs_relay = not is_autocommit or _is_unsent(entry)
+            if needs_relay:
                 # This also keeps an unsent entry from being sent, and wakes a relay after the commit.
                 cancels.store({self._reference: entry}, payload, self._destination)
                 return None
@@ -113,7 +114,8 @@ class OutboxControl:
         if entry is not None and is_refused(entry):
             message = f"the task cannot receive a signal: {entry.error_message}"
             return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
-        # Names are compared here, because the database's collation may ignore case.
+        # A signal cannot be sent again with another payload. Names are compared in Python, because the database's
+        # collation may ignore case.
         pending = self._commands.filter(state=OutboxState.PENDING)
         for earlier_name, earlier_text in pending.values_list("name", "payload"):
             if earlier_name == name and decode(earlier_text) != decode(text):

@@ -70,7 +70,7 @@ class OutboxConflict(OrbitError):
 
     __module__ = "orbit_sdk.contrib.django.outbox"  # Stored errors contain the public path.
 
-    entry: OutboxEntry | None = None  # the entry that has the key, if it has the same destination
+    entry: OutboxEntry | None = None  # the entry that has the key; None if that entry is for another destination
 
 
 def database() -> str:
@@ -378,6 +378,7 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
         if entry is not None and entry.state == OutboxState.SENT:
             seconds_left = None if deadline is None else max(0.0, deadline - time.monotonic())
             return entry.task_id, seconds_left
+        # CANCELING is not final: a relay may have been sending the entry when it was canceled.
         if entry is not None and is_refused(entry) and entry.error_code != CANCELING:
             raise api_error(
                 code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message

@@ -5,8 +5,8 @@ unaffected, without any comparison of times.
 
 Most of this module serves one exception. Canceling a task can enqueue its follow-up task (`on_failure` or
 `on_settled`), which inherits the tag. If the cancel is then repeated, it would cancel that follow-up too. So the
-follow-ups of canceled tasks are spared. They are recognized by their idempotency key, which contains the ID of the task
-that caused them, and which their outbox entry has.
+follow-ups of canceled tasks are spared. A follow-up's idempotency key contains the ID of the task that caused it. This
+module reads that key from the follow-up's outbox entry.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -39,14 +39,14 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
         entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
         targets = _find_targets(reader, tag, destination)
         payload = tree_cancels.payload_of(reason)
-        # With this scope, a task's descendants are canceled even if the task itself has become UNKNOWN meanwhile.
+        # The scope TAGGED makes Orbit cancel a task's descendants even if the task itself has become UNKNOWN meanwhile.
         payload["tree"]["scope"] = "TAGGED"
         for first in range(0, len(targets), CANCELS_MAX):
             cancels.store(dict(targets[first : first + CANCELS_MAX]), payload, destination)
 
 
 def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[str, cancels.Entry | None]]:
-    """Return what needs a cancel: each task ID in Orbit with None, and each unsent entry with its reference."""
+    """Return what needs a cancel: (task ID, None) for a task in Orbit, and (reference, entry) for an unsent one."""
     tagged_entries = UnsentEntries(tag, destination)
     # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
     unsent_keys, unsent_by_reference = _unsent(tagged_entries, destination)

@@ -98,4 +98,5 @@ class UnsentEntries:
 
     def has_more_entries_than(self, count: int) -> bool:
         """Return whether the tag has more than `count` entries, including the sent ones."""
+        # If the first read was not full, the tag has only a few entries, and no query is needed.
         return len(self._newest) == FIRST_ROWS and self._tag_rows.order_by("-entry_id")[count:].exists()

@@ -57,7 +57,8 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
     connection = connections[using]
     notifies = uses_notifications(connection)
     # IS_SUPPORTED says whether this platform has the datagrams, which only Linux does.
-    if not (IS_SUPPORTED or notifies) or not runs_commit_hooks(connection):
+    can_reach_relay = IS_SUPPORTED or notifies
+    if not can_reach_relay or not runs_commit_hooks(connection):
         return
     if notifies:
         _to_notify.setdefault(connection, set()).add(destination)

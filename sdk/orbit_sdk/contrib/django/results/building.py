@@ -221,7 +221,7 @@ def result_of_entry(
     _apply_enqueue_values(result, _enqueue_values_of_entry(entry))
     result.metadata.update(orbit_state=str(entry.state))
     set_tags(result, request.get("tags"))
-    if not entry.task_id:
+    if not entry.task_id:  # Orbit has not accepted the entry, so only the entry can show an outcome.
         read_refusal(result, entry)
     elif refresh:
         _read_outcome(result, backend.reader, get_task(backend.reader, entry.task_id, result_id))
@@ -348,6 +348,7 @@ def _stored_result(alias: str, result_id: str, handler: str, version: str, paylo
     task = None if call is None else known_task(handler)  # None if the project defines no such task
     if call is None or task is None:
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
+    # Django's priority is stored in the payload, so it is unknown for a sensitive task.
     options = {"sensitive": True} if payload is _HIDDEN_PAYLOAD else {"priority": call.priority}
     task = _with_options(task, backend=alias, **options)
     return _result_of_call(task, result_id, call, alias)
@@ -373,6 +374,7 @@ def _enqueue_values_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
     """Return the time and the options of the enqueue, from Orbit's task, which lacks the idempotency key."""
     # Orbit does not store the call's `run_after`. A task's `available_at` begins with that value, but a retry moves it.
+    # A task that is READY again after its first attempt is waiting for a retry.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
     # Debouncing moves `available_at` too, and so does reaching the head of a sequence.

@@ -92,9 +92,11 @@ def _read_next_page(
 
 
 def _can_continue_after(read_after: ReadAfter, page: list[Listed], shown: list[Listed], limit: int) -> bool:
-    """Whether a request for the page after `shown`, which is `page` sorted, would find where `page` ends.
+    """Whether the user's request for the next page would continue at the right place.
 
-    It may not if sorting has changed the last result, and the page is beyond REREAD_RESULTS_MAX.
+    `page` is this page as it was read, and `shown` is the same page sorted. The next request names the last result of
+    `shown`, but must read on from the last of `page`. If the two differ, it has to find this page by reading the first
+    pages again. That fails for a page beyond REREAD_RESULTS_MAX.
     """
     if not page or shown[-1] is page[-1]:
         return True

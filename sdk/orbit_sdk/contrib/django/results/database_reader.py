@@ -8,6 +8,8 @@ settings (see `server/derived.py`). The server's API answers instead in two case
 - The tables lack the task, and may be the wrong ones. The project's table `NodeDatabase` has the ID of the Orbit
   database in which its tasks are, the database *on record*. Only the tables of that database can say that a task does
   not exist.
+
+`node` is the backend's parsed NODE option, which names the application and the namespace.
 """
 
 import logging
@@ -124,6 +126,7 @@ class DatabaseReader(TaskReader):
                 if found is not None:
                     return found
                 database_id = stored.database_id()
+            # This text is used only if the check below shows that the tables are the wrong ones.
             problem = "they are not those of the database that has the project's tasks"
         except (DatabaseError, ConfigError) as error:
             database_id, problem = None, str(error)
@@ -145,7 +148,7 @@ class DatabaseReader(TaskReader):
         return databases.filter(namespace=self._node.name).values_list("database_id", flat=True).first()
 
     def _with_wait_reason(self, task: Task) -> Task:
-        """Ask the server about a waiting task, because the reason is computed and not stored."""
+        """Return the task with the reason why it waits. Only the server can say that, because it is not stored."""
         if task.state not in (TaskState.SCHEDULED, TaskState.READY) or task.waiting is not None:
             return task
         # The request is built here, and not with `client.get_task`, to give it a short time limit.

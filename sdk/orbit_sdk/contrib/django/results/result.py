@@ -111,7 +111,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         backend = self._backend()
         try:
             backend.wait_for(self.id, timeout)
-        except ApiError:
+        except ApiError:  # The error is raised in any case, but a refusal should also show in this result.
             if backend.uses_outbox:
                 stored = backend.get_unrefreshed_result(self.id)
                 if stored.is_finished:  # Orbit refused the task, so the result is FAILED.

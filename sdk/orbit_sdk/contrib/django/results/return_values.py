@@ -19,8 +19,8 @@ def storable(types: CallTypes, value: Any) -> Any:
     # `stored_result` converts types that JSON lacks. It then wraps the value in a marker, which tells readers to
     # convert it back according to the annotation.
     converted = normalized(types.stored_result(value))
-    # Decimals alone need no conversion, because they are valid JSON numbers. Without the wrapper, they would be read
-    # back as plain numbers. So each one gets a mark of its own, if the annotation declares them.
+    # A Decimal is a valid JSON number, so a value whose only special type is Decimal gets no wrapper. Readers would
+    # then get plain numbers back. If the annotation declares Decimals, `marked` therefore labels each of them.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
     # The worker's report is built here only to find out whether the value can be sent. If not, it has an error code.

@@ -74,7 +74,7 @@ _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id 
 class StoredTasks:
     """Reads the tasks of one namespace. A lookup or a search that finds no task returns None, not an empty list.
 
-    None makes `DatabaseReader` check whether these tables belong to the database that the project has on record.
+    None makes `DatabaseReader` check whether these are the right tables, before it believes that there is no such task.
 
     In place of a task's ID, `task`, `attempts` and `child_counts` also accept its *reference*: the id that `enqueue()`
     returned for a call that went through the outbox.
@@ -161,7 +161,7 @@ class StoredTasks:
             return False
 
     def _handler_refs(self, handlers: Sequence[str]) -> list[int]:
-        """Return the numbers by which tasks refer to the handlers with these names."""
+        """Return the integer keys (`handler_ref`) by which tasks refer to the handlers with these names."""
         if not handlers:
             return []
         rows = self._select(f"{_HANDLER_REFS} AND handler IN ({_placeholders(handlers)})", [*self._names, *handlers])
@@ -254,6 +254,7 @@ def _task_document(row: Row) -> dict[str, Any]:
         retry["mode"] = RetryMode.ON_REQUEST.value
     if retry["mode"] != RetryMode.NEVER:
         retry |= {"max_attempts": row["max_attempts"], **backoff}
+    # Under the policy STRICT, the API always shows the priority. Otherwise it omits a priority of 0.
     shows_priority = columns.pop("policy") == Policy.STRICT or row["priority"]
     # The API omits members that have their default value. Here they are None, and `_document` drops them.
     computed = {

@@ -108,6 +108,7 @@ class TaggedEntries:
         return by_task_id
 
     def _wants(self, state: TaskState) -> bool:
+        """Whether the search includes this state. A search without states includes all."""
         return not self._search.states or state in self._search.states
 
     def _newest_first(
@@ -115,7 +116,8 @@ class TaggedEntries:
     ) -> Iterator[OutboxEntry]:
         """Yield the unsent entries of the wanted handlers that meet `condition`, newest first.
 
-        `ranges` are the parts of an index to search. CURRENT has the unsent entries that are not superseded.
+        `ranges` are the parts of an index to search. CURRENT has the unsent entries that are not superseded, and
+        REFUSED_OR_SUPERSEDED has all with the state REFUSED.
         """
         handlers = self._search.handlers
         names_handler = Q()

@@ -47,7 +47,7 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
         if node.has_weak_key and not _is_development():
             yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
-        # `own_url` is set if this process or its parent runs the server, which has then been checked already.
+        # `own_url` returns a URL if this process or its parent runs the server, so it was checked already.
         if node.is_embedded and not own_url(node):
             yield from _check_server(place, node)
 

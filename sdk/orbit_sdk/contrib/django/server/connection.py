@@ -52,8 +52,9 @@ def shared_outbox_marker() -> Path:
 
 def uses_development_node(options: Mapping[str, Any]) -> bool:
     """Return whether the backend's tasks go to the development server."""
-    is_default = environment_names_development_node() or (settings.DEBUG and not _is_in_environment())
-    return is_default and not is_in_options(options)
+    # The environment chooses it by naming its credentials file, or with DEBUG by naming no server. OPTIONS come first.
+    is_chosen_by_environment = environment_names_development_node() or (settings.DEBUG and not _is_in_environment())
+    return is_chosen_by_environment and not is_in_options(options)
 
 
 def has_development_entries(options: Mapping[str, Any]) -> bool:

@@ -65,7 +65,8 @@ class ProjectGuard:
         current = self._current()
         row = self._rows().first()
         stored = current if row is None else Fingerprint.from_json(row.fingerprint)
-        # A copy must not present the original's keys, which are in its stored fingerprint.
+        # `added_to` adds the earlier keys from the stored fingerprint. In a copy those are the original's keys, which
+        # would make the server take the copy for the original.
         keys = current.keys if current.is_copy_of(stored) else current.added_to(stored).keys
         return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
 
@@ -79,6 +80,7 @@ class ProjectGuard:
             "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To allow "
             f"sending the copied outbox from here, run `manage.py {self._confirmation()}`"
         )
+        # Such a row shows that the project has run an Orbit server of its own, with the option NODE.
         if apps.get_model("orbit_outbox", "NodeDatabase").objects.using(self._using).exists():
             refusal += (
                 ".\nThat does not confirm Orbit's database. With NODE, start `manage.py orbit`, which checks both"

@@ -177,7 +177,7 @@ class DevelopmentNode:
             python = source.checkout / ".venv" / "bin" / "python"
             if python.exists():
                 return [str(python), str(source.checkout / "manage.py")]
-        stamp = environment / "sdk-fingerprint"
+        stamp = environment / "sdk-fingerprint"  # records the SDK for which the server was installed
         fingerprint = sdk_fingerprint()  # changes with each build of the SDK, even within one version
         is_up_to_date = program.exists() and stamp.exists() and stamp.read_text() == fingerprint
         if not is_up_to_date:

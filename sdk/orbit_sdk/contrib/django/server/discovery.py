@@ -73,7 +73,7 @@ def node_urls(node: NodeOptions) -> list[str]:
             "Orbit's nodes run on other machines and listen only on loopback addresses. "
             'Set NODE["BIND"] to reach them over a private network, or NODE["URL"] to reach them through a proxy'
         )
-    return list(dict.fromkeys(local + remote))
+    return list(dict.fromkeys(local + remote))  # without duplicates
 
 
 @lru_cache(maxsize=16)
@@ -191,6 +191,7 @@ class ProjectNodes:
         if url:
             return [url]
         connection = connections[_addresses().db]
+        # The read normally runs in another thread, so that it opens no connection in the caller's.
         has_pooled_connection = connection.connection is not None and getattr(connection, "pool", None)
         if has_pooled_connection:  # Another thread would need a second connection, and the pool may have none left.
             return _read_urls(self._node)

@@ -173,13 +173,14 @@ class DevelopmentGuard(ProjectGuard):
         """Return queries for the marks that other servers have left.
 
         The project may have further backends whose OPTIONS name their own servers. Their marks do not count, because
-        their entries have other destinations.
+        their entries have other destinations. A `NodeDatabase` row names its namespace, so it can be excluded. The
+        fingerprint does not say who stored it, so it counts only if there is no such backend.
         """
         all_options = [backend.options for backend in orbit_backends().values()]
         other_backends_options = [options for options in all_options if is_in_options(options)]
         namespaces = [node.name for node in map(node_options, other_backends_options) if node is not None]
         node_rows = NodeDatabase.objects.using(self._using).exclude(namespace__in=namespaces)
-        if other_backends_options:  # One of their relays may have stored the fingerprint, which does not name it.
+        if other_backends_options:
             return [node_rows]
         fingerprint_rows = self._rows()
         return [node_rows, fingerprint_rows]

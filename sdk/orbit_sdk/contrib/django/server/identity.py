@@ -8,8 +8,10 @@ each starting server reports on its database, and `DatabaseGuard.admit` decides 
 kinds of reasons to refuse it:
 
 - An *objection* is found here. An operator can override it with `manage.py orbit_confirm_database`, which calls
-  `confirm_database`.
+  `confirm_database`. Such a *confirmation* sets `accepts_copy` in the row, until a server has started with it.
 - An *obstacle* is reported by the server itself, and no confirmation overrides it.
+
+The argument `namespace` has the form `application/namespace`. NODE is the option that makes a project run its server.
 """
 
 import logging
@@ -73,7 +75,7 @@ class DatabaseGuard:
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
         sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias))
         sent = sent.order_by("-next_attempt_at", "-pk")  # An index has this order.
-        development_task_ids = left_in_development()
+        development_task_ids = left_in_development()  # The development server got these, so this one lacks them.
         try:
             if not _databases().filter(namespace=self._namespace).exists():
                 return None  # No database is adopted yet, so any sent entries went to another server.
@@ -108,10 +110,11 @@ class DatabaseGuard:
         The arguments are the server's findings about its own database. `is_copy` means that Orbit's database is a copy,
         and `is_restored` that it lacks the task from `last_sent`.
         """
-        if database_id == self._admitted_id and not is_copy:
+        is_restart_on_same_database = database_id == self._admitted_id and not is_copy
+        if is_restart_on_same_database:
             if obstacles:  # The worker can use another server meanwhile, so the command keeps running.
                 raise ConfigError(self._listed(obstacles))
-            return  # The server was restarted, which must also work while the project's database is down.
+            return  # No query is made, because a restart must also work while the project's database is down.
         try:
             refusal = self._record(database_id, is_copy, is_restored, obstacles)
         except DatabaseError as error:

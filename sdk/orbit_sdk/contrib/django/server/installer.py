@@ -1,4 +1,6 @@
-"""Creates and upgrades the virtual environment of `NODE["PYTHON"]`.
+"""Installs or upgrades Orbit's server in a virtual environment of its own, for `manage.py orbit_install`.
+
+The option `NODE["PYTHON"]` is the path of that environment's Python.
 
 Each installation is a complete environment in a subdirectory, because pip cannot undo a failed upgrade and a running
 server still imports from its files. Replacing one link activates it:

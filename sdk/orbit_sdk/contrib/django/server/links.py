@@ -2,9 +2,13 @@
 
 Call these functions in the main thread, because Django sets the script prefix only there.
 
-The site can be reached in two ways. A project can *mount* it by including Orbit's URLs in its URLconf, which needs NODE
-or LOGIN_KEY, so that its own users can log in. Or a *proxy* can serve the server itself. `node` is the parsed NODE
-option.
+The site can be reached in two ways:
+
+- A project can *mount* it by including Orbit's URLs in its URLconf. The project then passes requests on to the server,
+  and signs its users' logins with a login key.
+- A reverse *proxy* can lead to the server itself.
+
+`node` is the parsed option NODE, with which a project runs its own Orbit server. It is None without that option.
 """
 
 import os
@@ -38,11 +42,13 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
         return given
     node = node_options(options)
     proxied = _proxied_url(node) if node else ""
-    can_vouch_for_users = node or options.get("LOGIN_KEY")  # Without a login key, a mount lets nobody in.
+    # Without a login key, a mount lets nobody in. With NODE, the key is derived from the project's secret key.
+    can_vouch_for_users = node or options.get("LOGIN_KEY")
     path = mounted_path(alias) if can_vouch_for_users else None
     origin = _project_origin()
-    # The mount is preferred, unless the project's origin is unknown and the proxy gives a complete URL.
-    if path is None or (proxied and not origin):
+    if path is None:  # There is no usable mount. If there is no proxy either, the result is empty.
+        return proxied
+    if proxied and not origin:  # The mount would give only a path, so the proxy's complete URL is better.
         return proxied
     return origin + _in_served_language(path).rstrip("/")
 
@@ -61,12 +67,14 @@ def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
     if site.startswith("/"):  # The site is mounted, but the project's host is not known.
         place = 'NODE["SETTINGS"]' if node else "the environment"
         return f"For complete links, set ORBIT_SITE_URL in {place} to the address of {site}/ in your project."
-    if node and not site and not has_project_login():
+    # The project runs its own server, but neither a mount nor a proxy leads to the site.
+    has_no_address = node is not None and not site
+    if has_no_address and not has_project_login():  # A mount would not help, because the project has no users.
         return (
             'Set ORBIT_SITE_URL in NODE["SETTINGS"] to the address at which operators reach the server. They log in '
             "with a user from `manage.py orbit_server createsuperuser`."
         )
-    if node and not site:
+    if has_no_address:  # The project has users, who could log in through a mount.
         return (
             "The node does not know your project's users. For links that accept their login, add "
             'path("orbit/", include("orbit_sdk.contrib.django.urls")) to urlpatterns.'
@@ -99,7 +107,7 @@ def _project_origin() -> str:
         return _RUNSERVER_ORIGIN
     origins = [
         *settings.CSRF_TRUSTED_ORIGINS,
-        *(f"https://{host}" for host in settings.ALLOWED_HOSTS if ":" not in host),
+        *(f"https://{host}" for host in settings.ALLOWED_HOSTS if ":" not in host),  # not IPv6, and no port
     ]
     hosts: dict[str, str] = {origin.rstrip("/"): urlsplit(origin).hostname or "" for origin in origins}
     public = [origin for origin, host in hosts.items() if _PUBLIC_HOST.fullmatch(host)]
@@ -113,6 +121,7 @@ def _proxied_url(node: NodeOptions) -> str:
     """Return the URL at which a proxy serves the server, or an empty string if none is known."""
     if node.url:
         return node.url
+    # A server that trusts a proxy is assumed to be behind it, under its first allowed host that is not a pattern.
     hosts = [host for host in node.allowed_hosts if not host.startswith((".", "*"))]
     is_proxied = hosts and "ORBIT_TRUSTED_PROXIES" in node.server_settings
     return f"https://{hosts[0]}" if is_proxied else ""

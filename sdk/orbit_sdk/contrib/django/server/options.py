@@ -1,4 +1,8 @@
-"""Reads and validates `OPTIONS["NODE"]`, and derives the server's secrets from the project's secret key."""
+"""Reads and validates `OPTIONS["NODE"]`, and derives the server's secrets from the project's secret key.
+
+NODE is an option of a backend in TASKS. It gives the project an Orbit server (a *node*) of its own, usually run by
+`manage.py orbit`. Each process derives its token from the secret key, so no credential has to be distributed.
+"""
 
 import hmac
 import ipaddress
@@ -95,6 +99,7 @@ class NodeOptions:
         return bool(self.url) and not is_loopback(urlsplit(self.url).hostname or "")
 
     def credentials(self, url: str) -> Credentials:
+        """Return the credentials for the server at `url`, with the token of the current secret key."""
         # Any address other than NODE["URL"] is a server's internal one. Requests to it bypass HTTP_PROXY, so that the
         # proxy does not receive the token.
         return Credentials(url=url, token=self.tokens[0], policy=self.policy, use_proxy=url == self.url)

@@ -120,7 +120,7 @@ def _at_url(url: str) -> ServerSource:
 
 def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:
     """Return the source in a repository or an archive of one, where the server is in the parent of the SDK's folder."""
-    if not PurePosixPath(sdk_directory).name:
+    if not PurePosixPath(sdk_directory).name:  # The SDK is at the root of the tree, so its folder has no parent.
         raise NoServerSource(f"{url} contains only the SDK")
     parent = PurePosixPath(sdk_directory).parent
     return ServerSource(f"{url}#subdirectory={quote(str(parent))}" if parent.name else url)

@@ -126,8 +126,9 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # Some tasks may still be running although the worker has stopped. They end with this program, and
-        # `process_exit` then reports that to the server. So the server must keep running, and `process_exit` stops it.
+        # `awaits_reports` means that tasks are still running although the worker has stopped. They end with this
+        # program, and `process_exit` then reports that to the server. So the server must keep running for now, and
+        # `process_exit` stops it afterwards.
         if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()

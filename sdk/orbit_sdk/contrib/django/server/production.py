@@ -98,7 +98,7 @@ def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool
         "tenant": {**tenant, "tokens": node.tokens},
         "login_keys": node_keys(node),
         "site_url": site,
-        "old_keys": node.old_server_secret_keys,
+        "old_keys": node.old_server_secret_keys,  # derived from the project's SECRET_KEY_FALLBACKS
         "last_sent": guard.last_sent(),  # a task that the server must know, unless it runs on a restored backup
         "outbox": guard.outbox(),  # lets the server refuse a namespace that belongs to another outbox
         "burst": is_burst,

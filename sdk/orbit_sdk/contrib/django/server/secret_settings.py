@@ -29,21 +29,21 @@ def hide_secret_settings() -> None:
     _hide_in_requests(found)
 
 
-def _hide_in_other_settings(found: list[Secret]) -> None:
+def _hide_in_other_settings(secrets: list[Secret]) -> None:
     """Hide each setting that contains one of the secrets, such as a DATABASE_URL that TASKS was built from."""
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
     module_settings = vars(module) if module else {}
     for name, value in module_settings.items():
-        if name.isupper() and _contains(value, found) and getattr(settings, name, None) == value:
+        if name.isupper() and _contains(value, secrets) and getattr(settings, name, None) == value:
             setattr(settings, name, Secret(value))
 
 
-def _hide_in_requests(found: list[Secret]) -> None:
+def _hide_in_requests(secrets: list[Secret]) -> None:
     """From now on, hide the environment variables with these secrets, or with Orbit's own, in each request."""
     variables = [
         name
         for name, value in os.environ.items()
-        if _contains(value, found) or (name.startswith("ORBIT_") and _is_secret(name, value))
+        if _contains(value, secrets) or (name.startswith("ORBIT_") and _is_secret(name, value))
     ]
 
     def hide_variables(environ: MutableMapping[str, object] | None = None, **kwargs: object) -> None:

@@ -70,7 +70,7 @@ def send(alias: str | None, login: Login, request: Request, headers: dict[str, s
             failures.append(error)
         if time.monotonic() >= deadline:
             break
-    raise failures[0]
+    raise failures[0]  # the error of the preferred server
 
 
 def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
@@ -140,7 +140,7 @@ def _receive(response: httpx2.Response, request: Request, address: str, deadline
         raise Unavailable(
             _explain(status, result),
             f"{address}: HTTP {status} {result}".rstrip(),
-            may_have_run=not 400 <= status < 500,
+            may_have_run=not 400 <= status < 500,  # Only a client error shows that the server did not act.
             status=404 if is_static and status == 404 else 503,
         )
     if response.headers.get("Content-Disposition", "").startswith("attachment"):

@@ -123,7 +123,7 @@ class OutboxChangeList(ChangeList):
     def count_of(self, state: str) -> str:
         """Return the number that `StateFilter` shows for a state, with a plus sign if there may be more matches."""
         has_other_conditions = self._term or self.get_filters_params().keys() - {STATE}
-        if not has_other_conditions and not self._covers_whole_outbox:
+        if not has_other_conditions and not self._covers_whole_outbox:  # The index of states can count alone.
             size = self._size_of(state)
             return _grouped(size) if size <= PART_SIZE else f"{_grouped(PART_SIZE)}+"
         scope = self._scope_of([state])
@@ -175,7 +175,7 @@ class OutboxChangeList(ChangeList):
         if SHOWN_FROM in self._request.POST:
             return Scope(Kind.PART, end & Q(pk__gte=_entry_id(self._request.POST[SHOWN_FROM])))
         newest_first = all_entries().filter(end).order_by("-pk").values_list("pk", flat=True)
-        # Read the part's oldest ID, and the one after it, which exists only if there are older entries.
+        # Read the ID of the part's oldest entry, and that of the next older entry if there is one.
         last_and_next = list(newest_first[PART_SIZE - 1 : PART_SIZE + 1])
         has_older_entries = len(last_and_next) == 2
         if has_older_entries:

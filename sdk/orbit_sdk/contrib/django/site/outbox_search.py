@@ -73,7 +73,11 @@ def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
 
 
 def _by_time(task_id: str) -> list[OutboxEntry]:
-    """Find the task's entry among those that last became due before Orbit created the task."""
+    """Find the task's entry by the time at which Orbit created the task.
+
+    An entry is usually sent soon after it becomes due. So this reads the sent entries backwards by their due time,
+    beginning at the task's creation.
+    """
     latest = datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW
     if not settings.USE_TZ:
         latest = timezone.make_naive(latest)

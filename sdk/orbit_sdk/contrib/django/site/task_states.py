@@ -75,7 +75,8 @@ def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
 def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
     """Yield the statuses from the HTTP API. Raises ConnectionLost after READ_SECONDS.
 
-    The API cannot list tasks by ID. The list for the entries' period usually has them, and the rest are fetched singly.
+    The API cannot list tasks by ID. So this lists the tasks that were created while the entries were in the outbox.
+    That page usually has the entries' tasks, and any others are fetched one by one.
     """
     deadline = time.monotonic() + READ_SECONDS
     missing = dict.fromkeys(entry.task_id for entry in entries)

@@ -1,6 +1,7 @@
 """Serves Orbit's admin site inside the project: checks the project's user, and passes the request on to a server.
 
-`urls.py` routes to these views. The server trusts the signed `Login`, so the user needs no account there.
+`urls.py` routes to these views. Each request carries a `Login`, a signed statement of who the user is. The server
+trusts it, so the user needs no account there.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Mails the project's ADMINS about unknown outcomes, dead letters and refusals.
+"""Mails the project's ADMINS about unknown outcomes, dead letters (tasks that failed for good) and refusals.
 
 The server decides when an alert is due, but only the project can send mail. So a worker *claims* the due alerts, mails
 each in a thread, and confirms it to the server. The server gives an alert to one worker, and offers it again unless it
@@ -89,11 +89,12 @@ class AdminMail:
 
     def _send_refusals(self, refusals: Refusals) -> None:
         """Mail a summary of the outbox's refusals, if the server says that one is due."""
-        if not refusals.has_entries:
+        if not refusals.has_entries:  # Only commands were refused, so there is no task to resend.
             advice, link = "The log of the relay has the details.", ""
         else:
             advice = "Fix the cause, then resend the tasks:"
             link = f"{self._outbox_url}?state__exact=REFUSED" if self._outbox_url else self._retry_command()
+        # The server cannot see the outbox, so it is told when the latest refusal happened.
         for alert in self._claim({"kind": "REFUSALS", "latest_at": refusals.latest_at.isoformat()}, "failed tasks"):
             self._send(replace(alert, text=refusals.text), advice, link)
 

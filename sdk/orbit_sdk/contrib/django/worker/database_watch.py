@@ -32,13 +32,14 @@ class _Problem(NamedTuple):
 class DatabaseWatch:
     """A background job that tries a new connection to the outbox's database after any thread had trouble with it.
 
-    With `is_routine`, it also does so regularly, because a supervisor does not see the trouble of its processes.
+    With `is_routine`, it also tries one every ROUTINE_SECONDS. The job may run in a supervisor process, which does not
+    learn of the failed connections of its worker processes.
     """
 
     def __init__(self, using: str | None = None, *, is_routine: bool = False) -> None:
         self._alias = using or router.db_for_write(OutboxEntry)
         self._is_routine = is_routine
-        self._worked_at = time.monotonic()
+        self._worked_at = time.monotonic()  # when the database was last known to be usable
 
     def run(self, stopping: threading.Event) -> None:
         """Watch the database until `stopping` is set. Raises JobFailed if it stays unusable."""
@@ -52,8 +53,8 @@ class DatabaseWatch:
 
     def _await_recovery(self, stopping: threading.Event) -> None:
         """Return when the database is usable. Raises JobFailed once a problem has lasted for its limit."""
-        # When a problem was first seen, by its `seconds_max`. With a single start time, one refused login late in an
-        # outage would at once exceed the shorter limit for logins.
+        # Outages and refused logins have different limits, so each limit (`seconds_max`) maps to its own start time.
+        # With a single start time, one refused login late in an outage would at once exceed the limit for logins.
         first_seen: dict[float, float] = {}
         while True:
             problem = self._find_problem()

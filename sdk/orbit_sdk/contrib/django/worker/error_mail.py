@@ -22,7 +22,7 @@ from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.states import TaskState
 
-_LOGGERS = ("django.tasks", BACKPORT)
+_LOGGERS = ("django.tasks", BACKPORT)  # the tasks' loggers: that of Django, and that of the package django-tasks
 _muted_handlers: ContextVar[tuple[logging.Handler, ...]] = ContextVar("orbit_muted_mail_handlers", default=())
 
 

@@ -194,10 +194,10 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            # The task has its `retry_on` only from the backend's DEFAULTS. A call with
-            # `using(retry=RetryPolicy.on_request())` must not be retried because of such a default, but only if the
-            # task raises `Retry`. `options` does not show the call's policy, so this runs for every call. It has no
-            # effect under other policies.
+            # The task has its `retry_on` only from the backend's DEFAULTS. Suppose that a call has chosen
+            # `using(retry=RetryPolicy.on_request())`. It must then be retried only if the task raises `Retry`, and not
+            # because of that default. `options` does not show the call's policy, so the line below runs for every
+            # call. It has no effect under other policies.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
         # Tell the worker the outcome before the signal's receivers run. `will_return` does the same below.
@@ -278,7 +278,7 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
     """Await an async task, and cancel it if its attempt times out. No other request to stop interrupts it."""
     follow_coroutine(ctx)  # If the task hangs, the report shows the stack of this coroutine.
-    scope = asyncio.timeout(None)
+    scope = asyncio.timeout(None)  # It has no deadline until `watch` gives it one.
 
     async def watch() -> None:
         while ctx.cancel_reason != _TIMED_OUT:  # noqa: ASYNC110 (another thread sets it)

@@ -55,7 +55,8 @@ class FailedEntries:
             position, _ = stored_positions.get_or_create(
                 pk=self._position_id(handler), defaults={"cursor": now.isoformat()}
             )
-            # Orbit stops recording a task's failures if nobody watches for WATCH_PERIOD. This has the same limit.
+            # Orbit stops recording a task's failures if nobody has asked for them for WATCH_PERIOD. Likewise, a
+            # position that is older than that is moved forward.
             self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:

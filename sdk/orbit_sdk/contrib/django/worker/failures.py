@@ -159,7 +159,7 @@ class FailedTasks:
         for first in range(0, len(names), HANDLERS_MAX):
             document = without_none({"handlers": names[first : first + HANDLERS_MAX], "after": after})
             task_ids += self._client.call(post("/v1/failures:watch", document, _read_task_ids))
-        self._entries.watch(names)
+        self._entries.watch(names)  # Watch for failures in the outbox too.
         return sorted(task_ids)[:FAILURES_MAX]
 
     def _follow(self, failure: _Failure) -> None:
@@ -194,15 +194,17 @@ class FailedTasks:
             _log.error("The on_failure task of task %s is skipped: its arguments are erased or invalid.", failure.id)
             return
         details = {"state": failure.state, "error": failure.error, "result_id": call.reference or failure.id}
-        # Convert the stored arguments to the types in the follower's annotations. One that does not fit stays JSON.
+        # `wrapped_arguments` marks the arguments that were converted to JSON for storage. `readable_arguments` then
+        # converts those to the types in the follower's annotations. One that does not fit stays JSON.
         args, kwargs = types_of(follower).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
         wanted_details = {name: details[name] for name in details_for(task, follower)}
         kwargs = wanted_details | kwargs
+        # `sensitive=None` keeps the follower's own option, whereas False would turn it off.
         follower = follower.using(key=failure.key, sensitive=failure.sensitive or None, tags=inherited(failure.tags))
         with (
             # Nobody would see a TypeError here. With wrong arguments, the follower fails instead and can be replayed.
             unchecked_arguments(),
-            inheriting(failure.restore_token),  # puts the token on the submission
+            inheriting(failure.restore_token),  # With the token, Orbit is warned that the follower may repeat work.
             following(failure.key, failure.tags),  # gives the follower the tenant of the failed task
         ):
             follower.enqueue(*args, **kwargs)

@@ -1,4 +1,9 @@
-"""Lets a project's tests run tasks with Orbit's options on Django's own backends."""
+"""Lets a project's tests run tasks with Orbit's options on Django's own backends.
+
+Django's ImmediateBackend and DummyBackend know neither those options nor typed arguments, such as dates and
+dataclasses. `patch_test_backends` therefore replaces their task class and their `enqueue`. `package` is the name of the
+tasks framework in use: `django.tasks`, or its backport for older versions of Django.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar

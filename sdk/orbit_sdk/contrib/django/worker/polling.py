@@ -1,4 +1,8 @@
-"""Repeats a background check of a project's worker, and logs a persistent failure once."""
+"""Repeats a background check of a project's worker, and logs a persistent failure once.
+
+Some checks should run in only one of the project's processes. `in_turn` ensures that with a lease in the project's
+database.
+"""
 
 import logging
 import threading

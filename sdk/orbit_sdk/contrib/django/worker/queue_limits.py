@@ -1,4 +1,7 @@
-"""Applies QUEUE_LIMITS to Orbit's queues when `manage.py orbit` starts. A paused queue stays paused."""
+"""Applies the backend's option QUEUE_LIMITS to Orbit's queues when `manage.py orbit` starts.
+
+The argument `declared` is that option: the limits of each queue, by its name. A paused queue stays paused.
+"""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -18,7 +21,7 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
     existing: dict[str, Queue] = {}
     for name, limits in declared.items():
         try:
-            if not existing:
+            if not existing:  # The queues are listed inside the loop, so that a denial is reported for each name.
                 existing = {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
             queue = existing.get(name) or _create(client, name, limits)
             changes = _update(client, queue, limits)

@@ -65,7 +65,7 @@ class RecordPruner:
     def check(self, stopping: threading.Event) -> float:
         """Delete the obsolete records if that is due, and return the seconds until the next check."""
         if time.monotonic() >= self._revisit_at:
-            for _ in self.delete_batches():
+            for _ in self.delete_batches():  # Each step of the loop deletes one batch.
                 if stopping.is_set():
                     break
         return CHECK_SECONDS

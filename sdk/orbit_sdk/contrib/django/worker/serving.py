@@ -3,6 +3,9 @@
 The command creates a `ProjectService`, and asks it for the worker and for the jobs. A job is a function that runs in
 its own thread until it is told to stop. If the worker has a supervisor, the jobs run in the supervisor's process. Each
 process that runs tasks does so inside `serving` and, usually, `discovering_tasks`.
+
+A *library* is a source of tasks other than Django's tasks and Apps, such as Celery. With `--burst`, the command exits
+once no work is left.
 """
 
 import math
@@ -101,6 +104,7 @@ class ProjectService:
         jobs: list[Job] = [
             # This job enqueues the `on_settled` and `on_failure` tasks.
             partial(settled.run, followed=self._tasks.names_with_on_settled, failures=self._failures()),
+            # These two report unknown outcomes, and mail ADMINS about failures. Each needs its own `AdminMail`.
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
             DatabaseWatch(is_routine=has_relay).run,  # With a relay, it checks the outbox's database regularly.

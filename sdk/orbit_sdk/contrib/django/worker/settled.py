@@ -111,7 +111,8 @@ class SettledTasks:
                 pause = failures.check()
             needs_events = followed is None or bool(followed())
             if needs_events:
-                wait_ms = WAIT_MS if pause else None  # A long poll would delay the failures that are due.
+                # A pause of 0 means that more failures are due now, and a long poll would delay them.
+                wait_ms = WAIT_MS if pause else None
                 event_count = self.run_once(wait_ms=wait_ms)
                 pause = min(pause, pause_after(event_count))
             return pause
@@ -236,12 +237,14 @@ class SettledTasks:
         # The result keeps its Decimals only if the follower's parameter `result` is annotated with them.
         if not types_of(follower).declares_decimals_of(result, "result"):
             result = decode(encode_text(result))  # Its Decimals become plain numbers.
+        # `stored` gives the result the same stored form as the arguments, because it becomes one of them.
         settled = replace(settled, result=stored(result, "result", decimals_are_json=False))
         kwargs = follower_kwargs(follower.func, args, kwargs, settled, takes_context=follower.takes_context)
         as_json = payload_of(args, kwargs)
 
         # Then convert the marked values to the types in the follower's annotations, as a caller would pass them.
         args, kwargs = types_of(follower).readable_arguments(args, kwargs)
+        # `sensitive=None` keeps the follower's own option, whereas False would turn it off.
         task_to_enqueue = follower.using(
             key=follower_key(event), sensitive=settled.sensitive or None, tags=inherited(settled.tags)
         )

@@ -57,7 +57,7 @@ class UnknownTasks:
         Once the task is reconciled, another background job must enqueue its `on_settled` task. That job is idle until
         some imported task has that option.
         """
-        project_task(task_with_payload(self._client, task_id))
+        project_task(task_with_payload(self._client, task_id))  # called only because it imports the module
 
     def _resolving(self) -> set[str]:
         """Return the ids of the tasks whose outcome Orbit is still finding out. They need no operator yet."""

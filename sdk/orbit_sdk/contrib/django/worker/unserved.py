@@ -11,6 +11,9 @@ to an undeclared queue, that task is *unserved*, and would stay READY for ever. 
 4. It warns about any other task that no worker can run.
 
 The worker may also run the tasks of another *library*, such as Celery. Those are recognized by their handler version.
+
+A `row` is a task as Orbit's API returns it. `worker.announce(queue_id)` makes the worker reconnect, so that Orbit
+learns of its current handlers and of that queue.
 """
 
 import logging

@@ -9,7 +9,8 @@ methods of `CommandRelay`.
 
 Canceling an entry that is still unsent takes an extra step, because a relay may be submitting it at that moment. The
 base class first submits a *placeholder*, a copy of the task that can never start, under the entry's idempotency key.
-Either the placeholder gets the key and Orbit can no longer accept the original, or the original has the key already.
+If the placeholder gets the key, Orbit can no longer accept the original. Otherwise the original has the key already.
+The cancel then goes to whichever task has the key.
 """
 
 import logging
@@ -238,7 +239,11 @@ class _Handled:
 
 
 def _cancels_request(requests: Mapping[str, CancelRequest], *, with_scope: bool) -> Call[dict[str, CancelAnswer]]:
-    """Build the request that cancels several tasks. Without `with_scope`, it suits servers before 1.10."""
+    """Build the request that cancels several tasks.
+
+    A cancel's `scope` is TASK, unless it includes the descendants. Servers before 1.10 know neither `scope` nor
+    `defer`, so both are sent only if `with_scope` is set.
+    """
     tasks = []
     for task_id, request in requests.items():
         scope = {"scope": request.scope, "defer": request.defer} if with_scope else {}

@@ -11,6 +11,8 @@ While every entry is announced, the relay can poll less often. But some writer m
 older release. If a poll finds an entry that nothing has announced, the entry counts as *missed*, and the relay polls at
 the usual rate for the next DISTRUST_SECONDS.
 
+With several instances, only the relay that holds a shared lease polls the outbox and listens for notifications.
+
 The relay calls `clear` before each round, `record_new_work` and `subscribe` after it, and then `wait`.
 """
 
@@ -101,6 +103,7 @@ class Announcements(WakeUps):
 
     def watch(self, stopping: threading.Event) -> None:
         """Make `stopping` interrupt `wait`, until `finish` is called. Without this, `wait` ignores notifications."""
+        # `wait` blocks on sockets, and cannot also block on an Event. So a thread turns the Event into a socket's data.
         self._stop_socket, sender = socket.socketpair()
         threading.Thread(target=_send_at_stop, args=(stopping, sender), name="orbit-relay-stop", daemon=True).start()
 
@@ -143,7 +146,7 @@ class Announcements(WakeUps):
             return any(key.fileobj is self._socket for key, _ in selector.select(seconds))
 
     def clear(self) -> bool:
-        """Consume the waiting wake-ups at the start of a round, and return whether there were any."""
+        """Consume the waiting announcements at the start of a round, and return whether there were any."""
         had_wake_up = super().clear()
         had_notification = self._receive()
         was_woken = had_wake_up or had_notification

@@ -36,7 +36,7 @@ from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
 from orbit_sdk.shared.outbox.too_old import Reopener
 
 _log = logging.getLogger("orbit_sdk.outbox")
-BOOKMARK_SECONDS = 1.0  # between two refreshes
+BOOKMARK_SECONDS = 1.0  # between two updates of the bookmark
 _USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
 _ENTRIES = "orbit_outbox_outboxentry"
@@ -48,8 +48,9 @@ _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <
 # COALESCE keeps the planner from using that column.
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
-# A command has to wait while its entry is postponed or refused, because Orbit does not have its task. This is true if
-# the command `c` need not wait. The three error codes mark an entry that is REFUSED only because it was canceled.
+# A command has to wait while its entry is postponed or refused, because Orbit does not have its task. This condition is
+# true if the command `c` has no such entry. An entry with one of the three error codes is REFUSED only because it was
+# canceled, so its cancel need not wait.
 # The test is `(SELECT …) IS NULL`, because MariaDB can answer NOT EXISTS by reading all entries first.
 _ENTRY_IS_DECIDED_OR_DUE = (
     f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND CASE e.state WHEN 'PENDING' THEN e.next_attempt_at > %s"
@@ -141,8 +142,8 @@ class OutboxTable(Table[DueEntry]):
         elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
             pending = _PENDING_BY_AGE + self._after_bookmark()
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
-        # `fairness_hash` combines an entry's queue and fairness key. The entries differ in those if the lowest hash is
-        # below the highest. BEFORE_ALL_KEYS is below every real hash, so the whole backlog is compared.
+        # `fairness_hash` combines an entry's queue and fairness key. So the backlog has several queues or keys if its
+        # lowest hash is below its highest. The search begins after BEFORE_ALL_KEYS, which is below every real hash.
         keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
         return self._work(
             f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._limit_clause(limit)}",
@@ -312,7 +313,7 @@ class OutboxTable(Table[DueEntry]):
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
 
     def _find_bookmark(self, previous: str | None) -> str:
-        """Return the due time at which the pending entries begin.
+        """Return the due time at which the pending entries begin. `Bookmarks` calls this to move the bookmark.
 
         It ignores `previous`, the last bookmark, and reads from the start of the index. The project's transactions can
         take any time to commit, so an entry can still appear before that bookmark.

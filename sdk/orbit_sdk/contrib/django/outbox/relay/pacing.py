@@ -87,7 +87,10 @@ class Pacer:
         self._has_unannounced_work |= was_found_by_poll
         self._was_idle, self._follows_work = False, True
         expects_wake_up = self._was_woken and not may_have_more
-        self._was_woken = expects_wake_up and self._wake_ups.wait(self._poll_seconds(), self._stopping)
+        if expects_wake_up:
+            self._was_woken = self._wake_ups.wait(self._poll_seconds(), self._stopping)
+        else:
+            self._was_woken = False
         self._stopping.wait(self._left_of(GATHER_SECONDS))
         if self._is_shared():  # Another instance may have a free slot, so this worker's saturation is ignored.
             return

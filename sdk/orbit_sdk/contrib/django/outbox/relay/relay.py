@@ -136,7 +136,7 @@ class Relay:
         self._table = OutboxTable(self._entries.db, self._destination)
         self._commands = CommandRelay(client, using=self._entries.db, destination=self._destination)
         self._rotation = KeyRotation(self._table)  # lets queues and fairness keys take turns in a backlog
-        self._outage = Outage(client)  # Its `explains` says whether an error is due to an outage, and records that.
+        self._outage = Outage(client)  # `explains(error)` says whether an outage caused the error, and records it.
         self._debounce_groups = Bursts(self._table, self._read_newer_task)
         self._sequences = Sequences(self._table, lambda: connections[self._entries.db])
         self._pruner = Pruner(self._table, self._release, self._expire)
@@ -208,7 +208,7 @@ class Relay:
                     turns.record_failure()
                     stopping.wait(OUTAGE_SECONDS)
                     continue
-                if not turns.is_standby and not has_more_to_prune:
+                if not turns.is_standby and not has_more_to_prune:  # A standby pauses in `wait_for_turn` instead.
                     self._pause_after(result, pacer, turns, interval, is_quiet=is_quiet)
 
     def _pause_after(self, result: RoundResult, pacer: Pacer, turns: Turns, interval: float, *, is_quiet: bool) -> None:
@@ -329,7 +329,7 @@ class Relay:
         self._send(choice.entries, result)
         self._send(self._debounce_groups.followers(choice), result)
         recorded = result.sent + result.refused + result.later
-        result.seen = max(result.seen, recorded)
+        result.seen = max(result.seen, recorded)  # The followers were not in the batch.
         result.may_have_more = work.has_commands or bool(choice.waiting) or recorded < len(work.entries)
         if work.has_commands:
             result._count(self._commands.deliver_due(self._outage))

@@ -28,7 +28,7 @@ class Turns:
     def __init__(self, lease: Lease | None, wake_ups: Listener) -> None:
         self._lease = lease
         self._wake_ups = wake_ups
-        # The times of the latest wake-ups, oldest first.
+        # The times of the latest wake-ups, oldest first. They are a stream if even the oldest is recent.
         self._woken_at = deque([-math.inf] * STREAM_WAKE_UPS, maxlen=STREAM_WAKE_UPS)
 
     @property
@@ -90,5 +90,5 @@ class Turns:
             is_stream = time.monotonic() - self._woken_at[0] < STREAM_SECONDS
             if not is_stream:
                 return True
-            stopping.wait(GATHER_SECONDS)
+            stopping.wait(GATHER_SECONDS)  # Without a pause, each wake-up of the stream would cost a pass of this loop.
         return False

@@ -187,10 +187,10 @@ class Credentials:
 
     def with_queues(self, queues: Mapping[str, str]) -> Self:
         """Return a copy with additional queue names."""
-        known = {**self.queues, **queues}
+        all_queues = {**self.queues, **queues}
         if isinstance(self.queues, QueueNames):
-            known = QueueNames(known, self.queues.lookup)
-        return replace(self, queues=known)
+            all_queues = QueueNames(all_queues, self.queues.lookup)
+        return replace(self, queues=all_queues)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str], *, url: str | None = None) -> Self:
@@ -223,11 +223,11 @@ class Credentials:
         if path:
             return cls.from_file(path, url=url)
         if not token:
-            own = _find_in_project() if _find_in_project and environ is None else None
+            project_credentials = _find_in_project() if _find_in_project and environ is None else None
             # If ORBIT_URL names another server, the credential for that server is missing. The project's own credential
             # is no substitute.
-            if own is not None and (not url or _checked_url(url) == own.url):
-                return cast(Self, own)
+            if project_credentials is not None and (not url or _checked_url(url) == project_credentials.url):
+                return cast(Self, project_credentials)
             raise ConfigError(f"set {FILE_VARIABLE} (or {TOKEN_VARIABLE})")
         if not url:
             raise ConfigError(f"set {URL_VARIABLE}")

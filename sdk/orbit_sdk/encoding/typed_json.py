@@ -194,13 +194,13 @@ def _literal(choices: tuple[Any, ...], value: Any) -> Any:
 def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
     """Read an array, each element with the next of `readers`. That iterable may be endless."""
     elements = _array(value)
-    found: list[Any] = []
+    converted: list[Any] = []
     try:
         for reader, element in zip(readers, elements, strict=False):
-            found.append(reader(element))
+            converted.append(reader(element))
     except TypeMismatch as error:
-        raise error.within(f"[{len(found)}]") from None
-    return found
+        raise error.within(f"[{len(converted)}]") from None
+    return converted
 
 
 def _tuple(readers: list[Reader], any_length: bool, value: Any) -> tuple[Any, ...]:
@@ -216,13 +216,13 @@ def _mapping(item_reader: Reader, value: Any) -> dict[str, Any]:
 
 def _values(members: Mapping[str, Any], reader_for: Callable[[str], Reader]) -> dict[str, Any]:
     """Read an object's members, each with the reader that `reader_for` returns for its name."""
-    found, name = {}, ""
+    converted, name = {}, ""
     try:
         for name, member in members.items():
-            found[name] = reader_for(name)(member)
+            converted[name] = reader_for(name)(member)
     except TypeMismatch as error:
         raise error.within(f".{name}") from None
-    return found
+    return converted
 
 
 def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
@@ -274,16 +274,16 @@ def _build_object_reader(annotation: Any) -> Reader:
             }
         elif not members.keys() <= readers.keys():
             raise TypeMismatch("is not a known field", f".{min(members.keys() - readers.keys())}")
-        given = _values(members, readers.__getitem__)
+        field_values = _values(members, readers.__getitem__)
         try:
-            return make(**given, raw=value) if has_raw else make(**given)
+            return make(**field_values, raw=value) if has_raw else make(**field_values)
         except (TypeError, ValueError) as error:  # its own __post_init__ refuses it
             raise TypeMismatch(f"is invalid: {error}") from error
 
     _OBJECTS[annotation] = read
     try:
-        hints, needed = _field_types(annotation)
-        required |= needed
+        hints, required_names = _field_types(annotation)
+        required |= required_names
         readers.update((name, reader_of(hint)) for name, hint in hints.items())
     except ConfigError:
         del _OBJECTS[annotation]
@@ -300,12 +300,12 @@ def _field_types(annotation: Any) -> tuple[dict[str, Any], set[str]]:
     if typing.is_typeddict(annotation):
         # `__required_keys__` misses NotRequired where a module postpones the evaluation of its annotations.
         origins = {name: typing.get_origin(hint) for name, hint in hints.items()}
-        needed = {name for name in annotation.__required_keys__ if origins[name] is not typing.NotRequired}
-        return hints, needed | {name for name in hints if origins[name] is typing.Required}
+        required = {name for name in annotation.__required_keys__ if origins[name] is not typing.NotRequired}
+        return hints, required | {name for name in hints if origins[name] is typing.Required}
     fields = [field for field in dataclasses.fields(annotation) if field.init]
     # A field is required if it has neither a default nor a default factory.
-    needed = {field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING}
-    return {field.name: hints[field.name] for field in fields}, needed
+    required = {field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING}
+    return {field.name: hints[field.name] for field in fields}, required
 
 
 def _pydantic(model: Any, value: Any) -> Any:

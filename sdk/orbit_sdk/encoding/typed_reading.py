@@ -59,12 +59,12 @@ def _without_aliases(annotation: Any) -> Any:
     """Return the type behind `type` aliases, NewType, Annotated and Final."""
     try:
         # A `type` alias has its target in `__value__`, and a NewType in `__supertype__`.
-        meant = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
+        target = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
     except NameError:  # The alias names what is imported for type checkers only.
         return Any
-    if typing.get_origin(meant) in (typing.Annotated, typing.Final):
-        meant = typing.get_args(meant)[0]
-    return annotation if meant is annotation else _without_aliases(meant)
+    if typing.get_origin(target) in (typing.Annotated, typing.Final):
+        target = typing.get_args(target)[0]
+    return annotation if target is annotation else _without_aliases(target)
 
 
 def _instance(value: Any, kind: Any, arguments: Sequence[Any], place: str) -> Any:
@@ -120,16 +120,16 @@ def _union(value: Any, options: Sequence[Any], place: str) -> Any:
     """
     if type(value) in (int, float, bool) and type(value) in options:
         return value
-    fitting, reasons = [], []
+    candidates, reasons = [], []
     for option in options:
         try:
-            fitting.append(from_json(value, option, place))
+            candidates.append(from_json(value, option, place))
         except TypeMismatch as error:
             reasons.append(str(error))
-    if not fitting:
+    if not candidates:
         raise TypeMismatch("; or ".join(reasons))
-    converted = (candidate for candidate in fitting if candidate != value)
-    return next(converted, fitting[0])
+    converted = (candidate for candidate in candidates if candidate != value)
+    return next(converted, candidates[0])
 
 
 def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: str) -> Any:
@@ -142,18 +142,18 @@ def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: 
         arguments = [arguments[0] if arguments else Any] * len(items)
     if len(arguments) != len(items):
         raise TypeMismatch(f"must have {len(arguments)} elements", place)
-    found = [from_json(item, arguments[index], f"{place}[{index}]") for index, item in enumerate(items)]
+    converted = [from_json(item, arguments[index], f"{place}[{index}]") for index, item in enumerate(items)]
     if is_named:
-        return kind._make(found)
-    return tuple(found) if is_tuple else found
+        return kind._make(converted)
+    return tuple(converted) if is_tuple else converted
 
 
 def _object(members: Mapping[str, Any], kind: Any, place: str) -> Any:
     """Build a dataclass or a TypedDict from a JSON object."""
     types = _member_types(kind)
-    given = {name: from_json(item, types.get(name, Any), f"{place}.{name}") for name, item in members.items()}
+    field_values = {name: from_json(item, types.get(name, Any), f"{place}.{name}") for name, item in members.items()}
     try:
-        return kind(**given)
+        return kind(**field_values)
     except Exception as error:  # Its own __post_init__ can raise anything.
         raise TypeMismatch(f"is not a valid {kind.__name__}: {error}", place) from error
 
@@ -166,7 +166,12 @@ def _member_types(kind: Any) -> dict[str, Any]:
     """
     types = {}
     for base in reversed(kind.__mro__):
-        nested = {name: attribute for name, attribute in vars(base).items() if isinstance(attribute, type)}
-        names = {**STANDARD_NAMES, **getattr(inspect.getmodule(base), "__dict__", {}), base.__name__: base, **nested}
-        types.update({name: resolved(written, names) for name, written in class_annotations(base).items()})
+        nested_classes = {name: attribute for name, attribute in vars(base).items() if isinstance(attribute, type)}
+        names = {
+            **STANDARD_NAMES,
+            **getattr(inspect.getmodule(base), "__dict__", {}),
+            base.__name__: base,
+            **nested_classes,
+        }
+        types.update({name: resolved(annotation, names) for name, annotation in class_annotations(base).items()})
     return types

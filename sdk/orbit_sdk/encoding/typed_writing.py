@@ -60,20 +60,22 @@ def require_round_trip(value: Any, form: Any, annotation: Any, place: str, decla
     For example, a UUID that is passed for a parameter without an annotation would arrive as a string.
     `declaration` is the text before the annotation in the error's advice: `name:` or `->`.
     """
-    changed: _Declared | None
+    difference: _Declared | None
     detail = ""
     try:
-        arrived = from_json(unwrapped(form), annotation, place)
-        changed = _difference(value, arrived, (declaration, value))
+        received_value = from_json(unwrapped(form), annotation, place)
+        difference = _difference(value, received_value, (declaration, value))
     except TypeMismatch as error:
-        changed = (declaration, value)
+        difference = (declaration, value)
         detail = f" ({error})"
-    if changed is None:
+    if difference is None:
         return
-    changed_declaration, changed_value = changed
-    wanted = _annotation_for(changed_value)
-    advice = f"Annotate it as `{changed_declaration} {wanted}`, and import the type outside `if TYPE_CHECKING`"
-    raise InvalidRequest(place, f"a value of type {wanted} would not come back unchanged{detail}. {advice}")
+    changed_declaration, changed_value = difference
+    needed_annotation = _annotation_for(changed_value)
+    advice = (
+        f"Annotate it as `{changed_declaration} {needed_annotation}`, and import the type outside `if TYPE_CHECKING`"
+    )
+    raise InvalidRequest(place, f"a value of type {needed_annotation} would not come back unchanged{detail}. {advice}")
 
 
 def _other_than_json(value: object) -> Iterator[object]:

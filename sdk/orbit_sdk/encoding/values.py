@@ -50,10 +50,10 @@ def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, ob
     under `if TYPE_CHECKING`.
     """
     signature = signature_of(function)
-    written = {name: parameter.annotation for name, parameter in signature.parameters.items()}
-    written["return"] = signature.return_annotation
+    unresolved = {name: parameter.annotation for name, parameter in signature.parameters.items()}
+    unresolved["return"] = signature.return_annotation
     namespace = {**(fallback_names or {}), **getattr(inspect.unwrap(function), "__globals__", {})}
-    return {name: resolved(annotation, namespace) for name, annotation in written.items()}
+    return {name: resolved(annotation, namespace) for name, annotation in unresolved.items()}
 
 
 def resolved(annotation: Any, namespace: dict[str, Any]) -> Any:

@@ -88,9 +88,9 @@ def commit_hooks(connection: Any) -> list[Callable[[], object]]:
 
 def take_commit_hooks(connection: Any, start: int) -> list[Callable[[], object]]:
     """Remove and return the `on_commit` callbacks from this position on."""
-    taken = commit_hooks(connection)[start:]
+    hooks = commit_hooks(connection)[start:]
     del connection.run_on_commit[start:]
-    return taken
+    return hooks
 
 
 def savepoints_of(connection: Any) -> list[str | None]:
@@ -125,13 +125,13 @@ def take_pools() -> list[object]:
 
     A forked child calls this, so that it does not take its parent's sessions from them.
     """
-    taken: list[object] = []
+    all_pools: list[object] = []
     for vendor in ("postgresql", "oracle"):
         wrapper = getattr(sys.modules.get(f"django.db.backends.{vendor}.base"), "DatabaseWrapper", None)
         pools = getattr(wrapper, "_connection_pools", {})
-        taken.extend(pools.values())
+        all_pools.extend(pools.values())
         pools.clear()
-    return taken
+    return all_pools
 
 
 def can_delete_in_sql(rows: Any, using: str) -> bool:

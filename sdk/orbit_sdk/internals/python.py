@@ -138,5 +138,5 @@ def all_log_handlers() -> list[logging.Handler]:
 
 
 def all_loggers() -> list[logging.Logger]:
-    named = logging.root.manager.loggerDict.copy().values()
-    return [logging.root, *(logger for logger in named if isinstance(logger, logging.Logger))]
+    named_loggers = logging.root.manager.loggerDict.copy().values()
+    return [logging.root, *(logger for logger in named_loggers if isinstance(logger, logging.Logger))]

@@ -71,10 +71,10 @@ def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
     `int` as `key` means that the keys are priorities. Those are sorted, the most urgent first.
     """
     try:
-        found = {key(name): number for name, number in read(dict[str, int], value, "").items()}
+        numbers = {key(name): number for name, number in read(dict[str, int], value, "").items()}
     except ValueError as error:
         raise TypeMismatch(f"is invalid: {error}") from None
-    return dict(sorted(found.items(), reverse=True)) if key is int else found
+    return dict(sorted(numbers.items(), reverse=True)) if key is int else numbers
 
 
 @dataclass(frozen=True)

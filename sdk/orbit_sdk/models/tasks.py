@@ -143,18 +143,18 @@ class SubmitTask:
             raise InvalidRequest(f"{place}.retry", reason)
         policy = None if retry is None else retry.as_json()
         tags = None if self.tags == () else tags_json(self.tags, place=place)
-        converted: dict[str, Any] = {
+        json_fields: dict[str, Any] = {
             "available_at": available_at,
             "retry": policy,
             "debounce": self._debounce_json(place),
             "tags": tags,
         }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
-            converted["restore_token"] = attempt_scope.current().restore_token
+            json_fields["restore_token"] = attempt_scope.current().restore_token
         # Fields that are None are left out, and so is `sensitive=False`. The payload is dropped here and added last,
         # because it is sent even if it is None.
-        given = without_none({**vars(self), **converted, "sensitive": self.sensitive or None, "payload": None})
-        return {**given, "payload": self.payload}
+        set_fields = without_none({**vars(self), **json_fields, "sensitive": self.sensitive or None, "payload": None})
+        return {**set_fields, "payload": self.payload}
 
     def _check_unique_key(self, place: str) -> None:
         if self.unique_key is None:

@@ -75,9 +75,9 @@ def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
     if "args" not in document or has_hiding_signature(document):
         return True
     # A repr may escape an apostrophe. The escape is removed, so that the original string can be found.
-    described = " ".join(str(headers.get(name)) for name in REPRS).replace("\\'", "'")
+    descriptions = " ".join(str(headers.get(name)) for name in REPRS).replace("\\'", "'")
     parts = parts_of([document["args"], document.get("kwargs")])
-    return any(str(part) not in described for part in parts if not isinstance(part, dict | list))
+    return any(str(part) not in descriptions for part in parts if not isinstance(part, dict | list))
 
 
 def has_hiding_signature(value: object) -> bool:

@@ -81,10 +81,10 @@ class Fingerprint:
         Storing it keeps a failover today and a key rotation next month from adding up to a copy.
         """
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
-        known = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
+        merged = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
         # The places are replaced only if something else has changed. Containers can mount one SQLite file at different
         # paths, and would otherwise keep overwriting each other's places.
-        return stored if known == stored else replace(known, places=self.places)
+        return stored if merged == stored else replace(merged, places=self.places)
 
 
 def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[bytes]) -> Fingerprint:
@@ -152,9 +152,11 @@ def _from_settings(connection: Connection, table: str) -> Fingerprint:
 
 def _address(connection: Connection) -> str:
     """Return the host, port and service in the connection's settings."""
-    given, options = connection.settings_dict, connection.settings_dict["OPTIONS"]
+    database_settings, options = connection.settings_dict, connection.settings_dict["OPTIONS"]
     assert isinstance(options, Mapping)
-    return " ".join(str(given.get(name.upper()) or options.get(name, "")) for name in ("host", "port", "service"))
+    return " ".join(
+        str(database_settings.get(name.upper()) or options.get(name, "")) for name in ("host", "port", "service")
+    )
 
 
 def _row(connection: Connection, sql: str, *params: str) -> Sequence[object]:

@@ -29,14 +29,14 @@ def unrecorded_parts(
     """
     pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
     recorded_gathers = {_digest(name) for name in steps}  # A gather whose own step is recorded needs no part.
-    submitted: dict[str, dict[int, str]] = defaultdict(dict)  # task IDs, by the gather's digest and position
+    task_ids_by_gather: dict[str, dict[int, str]] = defaultdict(dict)  # task IDs, by the gather's digest and position
     for key, task_id in children.items():
         match = pattern.fullmatch(key)
         if match and match["gather"] not in recorded_gathers:
-            submitted[match["gather"]][int(match["position"])] = task_id
+            task_ids_by_gather[match["gather"]][int(match["position"])] = task_id
 
     parts = {}
-    for gather, task_ids in sorted(submitted.items()):
+    for gather, task_ids in sorted(task_ids_by_gather.items()):
         # Parts are numbered from 1. Go through the recorded ones, and drop the children that they list. The loop ends
         # at the first unused name, which the new part gets.
         part_number = 1
@@ -54,8 +54,8 @@ def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
     """Return the positions of the tasks that a stored part lists. A worker may have stored any value under its name."""
     ids = part.get("ids") if isinstance(part, dict) else None
     is_packed = isinstance(ids, str) and len(ids) % 4 == 0 and re.fullmatch(r"[A-Za-z0-9+/]+={0,2}", ids)
-    listed = set(unpacked(str(ids))) if is_packed else set()
-    return [position for position, task_id in task_ids.items() if task_id in listed]
+    listed_ids = set(unpacked(str(ids))) if is_packed else set()
+    return [position for position, task_id in task_ids.items() if task_id in listed_ids]
 
 
 def key_prefix(parent_id: str) -> str:

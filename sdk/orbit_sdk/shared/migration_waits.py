@@ -112,6 +112,6 @@ def _describe_blocker(
     pid: int, user: str | None, application: str | None, started_at: str | None, vacuumed: str | None
 ) -> str:
     facts = {"user": user, "application": application, "open since": started_at}
-    known = "".join(f", {name} {value}" for name, value in facts.items() if value)
+    details = "".join(f", {name} {value}" for name, value in facts.items() if value)
     work = f"the VACUUM of {vacuumed} in" if vacuumed else "the transaction of"
-    return f"{work} PostgreSQL process {pid}{known}"
+    return f"{work} PostgreSQL process {pid}{details}"

@@ -45,8 +45,8 @@ _OPEN_TRANSACTIONS: Final = """
 
 def changed_table(statement: str) -> str | None:
     """Returns the name of the existing table that the statement changes."""
-    found = _CHANGED_TABLE.match(statement)
-    return found[1] if found else None
+    match = _CHANGED_TABLE.match(statement)
+    return match[1] if match else None
 
 
 def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any:

@@ -60,12 +60,12 @@ def _tenant_apps() -> dict[str, Sequence[str]]:
     """Return the apps that are installed in the tenants' schemas, by the name of the setting that lists them."""
     # TENANT_TYPES and TENANT_APPS are settings of django-tenants, and TENANTS is that of django-pgschemas.
     setting = "TENANT_TYPES" if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False) else "TENANTS"
-    kinds = getattr(settings, setting, None)
+    tenant_types = getattr(settings, setting, None)
     apps_by_setting = {}
-    if isinstance(kinds, Mapping):
-        for name, kind in kinds.items():
-            if name != _public_schema() and isinstance(kind, Mapping) and "APPS" in kind:
-                apps_by_setting[f"{setting}[{name!r}]['APPS']"] = kind["APPS"]
+    if isinstance(tenant_types, Mapping):
+        for name, tenant_type in tenant_types.items():
+            if name != _public_schema() and isinstance(tenant_type, Mapping) and "APPS" in tenant_type:
+                apps_by_setting[f"{setting}[{name!r}]['APPS']"] = tenant_type["APPS"]
     if apps_by_setting:
         return apps_by_setting
     apps_of_all_tenants = getattr(settings, "TENANT_APPS", None)

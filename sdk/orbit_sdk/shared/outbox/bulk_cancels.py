@@ -76,10 +76,10 @@ class _Plan:
     def add(self, due: Due, commands: Sequence[Command]) -> None:
         """Add a task's cancels, up to its first other command. The first cancel's task ID must have been found."""
         # A cancel is "known" unless a later release has written it in a form that this one cannot deliver.
-        leading = list(takewhile(lambda command: command.is_known_cancel, commands))
+        leading_cancels = list(takewhile(lambda command: command.is_known_cancel, commands))
         task_id = self.task_ids[commands[0].id]
-        has_later_signals = len(leading) < len(commands)
-        self.cancels += [_Cancel(command, task_id, due, has_later_signals) for command in leading]
+        has_later_signals = len(leading_cancels) < len(commands)
+        self.cancels += [_Cancel(command, task_id, due, has_later_signals) for command in leading_cancels]
 
 
 class RoundDelivery(Delivery[TaskT]):
@@ -199,7 +199,7 @@ class RoundDelivery(Delivery[TaskT]):
     def _send_together(self, cancels: Sequence[_Cancel], plan: _Plan) -> None:
         """Send the cancels in one request, and record the answers. Add what is left to `plan.one_by_one`."""
         answers = self._cancel_together(_requests_by_task(cancels, plan.cut_group))
-        delivered, deferred = [], []
+        delivered_ids, deferred_ids = [], []
         for command, task_id, _, has_later_signals in cancels:
             answer = answers.get(task_id)
             if answer is None:
@@ -207,18 +207,18 @@ class RoundDelivery(Delivery[TaskT]):
             elif answer.pending is not None:
                 self._outcomes[IN_PROGRESS] += 1
                 if answer.pending == DEFERRED:
-                    deferred.append(command.id)
+                    deferred_ids.append(command.id)
             else:
                 if answer.refusal is None:
-                    delivered.append(command.id)
+                    delivered_ids.append(command.id)
                 else:
                     self._refuse(command, TOO_LATE, answer.refusal)
                 if has_later_signals:
                     plan.one_by_one.append(command.reference)
-        if delivered:
-            self._outcomes["SENT"] += statements.delete(self._connection(), delivered, COMMAND_TABLE)
-        if deferred and plan.cut_group is not None:
-            self._move_to_end_of_group(deferred, plan.cut_group)
+        if delivered_ids:
+            self._outcomes["SENT"] += statements.delete(self._connection(), delivered_ids, COMMAND_TABLE)
+        if deferred_ids and plan.cut_group is not None:
+            self._move_to_end_of_group(deferred_ids, plan.cut_group)
 
     def _move_to_end_of_group(self, command_ids: Sequence[int], group: datetime) -> None:
         """Make deferred cancels due just after the other commands of their group."""
@@ -239,9 +239,9 @@ class RoundDelivery(Delivery[TaskT]):
         # The state is selected instead of filtered on. With a condition on it, stale statistics could make the database
         # read every pending command.
         columns = ", ".join(Command._fields)
-        listed = ", ".join(["%s"] * len(references))
+        markers = ", ".join(["%s"] * len(references))
         is_pending = "state = 'PENDING' AND destination = %s"
-        statement = f"SELECT {is_pending}, {columns} FROM {COMMAND_TABLE} WHERE reference IN ({listed})"
+        statement = f"SELECT {is_pending}, {columns} FROM {COMMAND_TABLE} WHERE reference IN ({markers})"
         rows = self._database.execute(statement, self._destination, *references)
         pending = [Command._make(values) for is_wanted, *values in rows if is_wanted]
         commands = defaultdict(list)
@@ -258,14 +258,14 @@ class RoundDelivery(Delivery[TaskT]):
         """
         entry_ids = sorted({command.entry_id for command in cancels if command.entry_id})
         rows = self._entries(f"task_id, {IS_CANCELING}", entry_ids) if entry_ids else []
-        unsent = [entry_id for entry_id, _, is_canceling in rows if is_canceling]
-        sent_as = {entry_id: task_id for entry_id, task_id, _ in rows}
-        if len(unsent) > 1:
-            sent_as |= self._take_keys(unsent)
+        unsent_ids = [entry_id for entry_id, _, is_canceling in rows if is_canceling]
+        task_id_by_entry = {entry_id: task_id for entry_id, task_id, _ in rows}
+        if len(unsent_ids) > 1:
+            task_id_by_entry |= self._take_keys(unsent_ids)
         task_ids = {}
         for command in cancels:
             # No entry has the ID 0, so a command without an entry gets its reference.
-            task_id = sent_as.get(command.entry_id or 0, command.reference)
+            task_id = task_id_by_entry.get(command.entry_id or 0, command.reference)
             if task_id:  # It is empty for an entry that is still unsent.
                 task_ids[command.id] = task_id
         return task_ids
@@ -275,17 +275,22 @@ class RoundDelivery(Delivery[TaskT]):
 
         Return the placeholders' task IDs by entry ID.
         """
-        taken: dict[int, str] = {}
+        task_id_by_entry: dict[int, str] = {}
         for start in range(0, len(entry_ids), PLACEHOLDERS_MAX):
             rows = self._entries(f"{ENTRY_TABLE}.key, request", entry_ids[start : start + PLACEHOLDERS_MAX])
-            accepted = self._submit_placeholders({key: request for _, key, request in rows}) if rows else {}
-            if not accepted:  # The queue may be full, or Orbit unavailable.
+            task_id_by_key = self._submit_placeholders({key: request for _, key, request in rows}) if rows else {}
+            if not task_id_by_key:  # The queue may be full, or Orbit unavailable.
                 break
-            taken |= {entry_id: accepted[key] for entry_id, key, _ in rows if key in accepted}
-        sent = {"state": "SENT", "error_code": "", "error_message": "", "updated_at": self._database.timestamp()}
-        changes = {entry_id: {**sent, "task_id": task_id} for entry_id, task_id in taken.items()}
+            task_id_by_entry |= {entry_id: task_id_by_key[key] for entry_id, key, _ in rows if key in task_id_by_key}
+        sent_columns = {
+            "state": "SENT",
+            "error_code": "",
+            "error_message": "",
+            "updated_at": self._database.timestamp(),
+        }
+        changes = {entry_id: {**sent_columns, "task_id": task_id} for entry_id, task_id in task_id_by_entry.items()}
         statements.update_where(self._connection(), changes, IS_CANCELING)
-        return taken
+        return task_id_by_entry
 
     def _entries(self, columns: str, ids: Sequence[int]) -> list[Any]:
         """Read `id` and the given columns of these entries."""

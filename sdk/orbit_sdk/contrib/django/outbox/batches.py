@@ -107,9 +107,9 @@ def add_many(
         first_with_key: dict[str, NewEntry] = {}
         for entry in entries:
             first_with_key.setdefault(entry.key, entry)
-        missing = [entry for key, entry in first_with_key.items() if key not in existing_by_key]
-        existing_by_key |= _insert_unless_taken(missing, alias, destination, now)
-        inserted = [entry for entry in missing if entry.key not in existing_by_key]
+        to_insert = [entry for key, entry in first_with_key.items() if key not in existing_by_key]
+        existing_by_key |= _insert_unless_taken(to_insert, alias, destination, now)
+        inserted = [entry for entry in to_insert if entry.key not in existing_by_key]
         _add_related_rows(inserted, alias)
 
         earlier: list[OutboxEntry | None] = []
@@ -125,7 +125,7 @@ def add_many(
                     prefix_call_index(conflict, index)  # The message now says which call conflicts.
                     raise
             earlier.append(existing)
-    if missing:
+    if to_insert:
         wake_relay_on_commit(alias, destination)
     return Written(now, earlier)
 
@@ -182,11 +182,11 @@ def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
     """Return the stored entries that have these keys, by key."""
     if keys:
         outbox.begin_writing(alias)  # On SQLite, a transaction that reads first cannot wait for the write lock.
-    found: dict[str, OutboxEntry] = {}
+    entry_by_key: dict[str, OutboxEntry] = {}
     for first in range(0, len(keys), KEYS_PER_QUERY):
         digests = [outbox.digest_of(key) for key in keys[first : first + KEYS_PER_QUERY]]
-        found |= {entry.key: entry for entry in OutboxEntry.objects.using(alias).filter(key_digest__in=digests)}
-    return found
+        entry_by_key |= {entry.key: entry for entry in OutboxEntry.objects.using(alias).filter(key_digest__in=digests)}
+    return entry_by_key
 
 
 def _insert_unless_taken(
@@ -201,7 +201,7 @@ def _insert_unless_taken(
         return {}
     # SQLite has one writer at a time, so its transactions cannot deadlock.
     ordered = entries if connections[alias].vendor == "sqlite" else _in_lock_order(entries, now)
-    taken: dict[str, OutboxEntry] = {}
+    rival_by_key: dict[str, OutboxEntry] = {}
     try:
         with transaction.atomic(using=alias):
             _insert(ordered, alias, destination, now)
@@ -210,13 +210,13 @@ def _insert_unless_taken(
         for model in models:
             stored = outbox.get_or_insert(model, alias)
             if stored is not model:  # Otherwise `get_or_insert` has inserted the model.
-                taken[model.key] = stored
+                rival_by_key[model.key] = stored
     last_key_by_group = {
-        entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken
+        entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in rival_by_key
     }
-    inserted = [entry for entry in ordered if entry.key not in taken]
+    inserted = [entry for entry in ordered if entry.key not in rival_by_key]
     _supersede_overtaking(inserted, last_key_by_group, alias)
-    return taken
+    return rival_by_key
 
 
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
@@ -230,11 +230,11 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
     Within a sequence, relays go by ID instead. All calls of a sequence are therefore sorted by its sequence key. The
     sort is stable, so they stay in order.
     """
-    timed = [
+    with_due_times = [
         entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))
         for number, entry in enumerate(entries, start=1)
     ]
-    return sorted(timed, key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
+    return sorted(with_due_times, key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
 
 
 def _supersede_overtaking(inserted: Sequence[NewEntry], last_key_by_group: Mapping[str, str], alias: str) -> None:

@@ -100,14 +100,14 @@ class OutboxControl:
 
     def _entry_to_cancel(self) -> cancels.Entry | None:
         """Return the task's outbox entry, or None if it has none."""
-        found = cancels.find_entries([self._reference])
-        if not found:
+        by_reference = cancels.find_entries([self._reference])
+        if not by_reference:
             # On MySQL, the entry may be newer than this transaction's snapshot. An UPDATE still finds such a row, and
             # makes it visible to the next read.
             unsent = entries.with_reference(self._reference).exclude(state=OutboxState.SENT)
             if unsent.update(updated_at=timezone.now()):
-                found = cancels.find_entries([self._reference])
-        return found.get(self._reference)
+                by_reference = cancels.find_entries([self._reference])
+        return by_reference.get(self._reference)
 
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
         """Return the error that the signal is certain to get, if that is known without asking Orbit."""

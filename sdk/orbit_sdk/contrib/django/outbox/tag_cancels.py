@@ -54,17 +54,17 @@ def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[
 
     calls = [(key, "") for key in unsent_keys]  # pairs of a key and a task ID, which an unsent entry lacks
     calls += _sent_follow_ups(reader, tagged_entries, tag, destination, parent_id_by_task)
-    affected = {*parent_id_by_task, *parent_id_by_task.values(), *unsent_by_reference}
-    spared = _caused_by_cancels(reader, tag, calls=calls, among=affected)
+    relevant_ids = {*parent_id_by_task, *parent_id_by_task.values(), *unsent_by_reference}
+    spared_ids = _caused_by_cancels(reader, tag, calls=calls, among=relevant_ids)
 
     # A child needs no cancel of its own: it is canceled or spared together with its parent.
-    handled_parents = {*parent_id_by_task, *spared}
+    handled_parents = {*parent_id_by_task, *spared_ids}
     candidates: dict[str, cancels.Entry | None] = {}
     for task_id in sorted(parent_id_by_task):
         if parent_id_by_task[task_id] not in handled_parents:
             candidates[task_id] = None
     candidates.update(unsent_by_reference)
-    return [(target, entry) for target, entry in candidates.items() if target not in spared]
+    return [(target, entry) for target, entry in candidates.items() if target not in spared_ids]
 
 
 def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, cancels.Entry]]:
@@ -123,9 +123,9 @@ def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list
     # Only a Django task's payload shows its reference. A search by tag returns the references of other tasks too, but
     # only if the reader uses Orbit's tables instead of the API.
     if None in references.values():
-        for found in reader.with_tag(TagSearch(tag, PAGE_LIMIT_MAX, states=CANCELABLE)):
-            if found.reference is not None and found.task.task_id in references:
-                references[found.task.task_id] = found.reference
+        for match in reader.with_tag(TagSearch(tag, PAGE_LIMIT_MAX, states=CANCELABLE)):
+            if match.reference is not None and match.task.task_id in references:
+                references[match.task.task_id] = match.reference
     known = [reference for reference in references.values() if reference is not None]
     return known if len(known) == len(references) else None
 
@@ -138,20 +138,20 @@ def _caused_by_cancels(
     `calls` has pairs of a key and a task ID, which is empty for an unsent entry. A call is examined only if its
     reference or task ID is in `among`.
     """
-    caused: set[str] = set()
+    follow_up_ids: set[str] = set()
     for key, task_id in set(calls):
         reference, cause_id = entries.reference_of(key), follow_up_keys.cause_in(key)
         if cause_id is None or (reference not in among and task_id not in among):
             continue
         if _was_canceled(reader, cause_id, tag):
-            caused.add(reference)
+            follow_up_ids.add(reference)
             if task_id:
-                caused.add(task_id)
+                follow_up_ids.add(task_id)
             else:  # Orbit may have the task, although the relay has yet to record the receipt.
-                accepted = _find(reader, reference)
-                if accepted is not None:
-                    caused.add(accepted.task_id)
-    return caused
+                task_in_orbit = _find(reader, reference)
+                if task_in_orbit is not None:
+                    follow_up_ids.add(task_in_orbit.task_id)
+    return follow_up_ids
 
 
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:

@@ -379,12 +379,12 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
     is_debounced = getattr(task, "debounce", None) is not None
     # Debouncing moves `available_at` too, and so does reaching the head of a sequence.
     shows_requested_time = not was_rescheduled and not is_debounced and row.sequence_key is None
-    is_deferred = row.available_at > row.created_at and shows_requested_time
+    has_run_after = row.available_at > row.created_at and shows_requested_time
     queue_name = client.credentials.queue_name(row.queue_id)  # the ID itself if the name is not known
     return {
         "enqueued_at": project_time(row.created_at),
         "queue_name": task.queue_name if queue_name == row.queue_id else queue_name,
-        "run_after": project_time(row.available_at) if is_deferred else None,
+        "run_after": project_time(row.available_at) if has_run_after else None,
         "retry": _retry_option({**row.retry, "max_attempts": row.max_attempts}),
         "resource_key": row.resource_key,
         "fairness_key": row.fairness_key,
@@ -456,13 +456,13 @@ def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
 
     `using()` would validate the options again, but a result must stay readable after its queue has left the settings.
     """
-    changed = copy_task(task)
+    task_copy = copy_task(task)
     for name, value in options.items():
         # A task that was defined for another backend lacks Orbit's options. An option that is a function computes a key
         # from the arguments. It is kept, because the copy can be enqueued with other arguments.
-        if hasattr(changed, name) and not callable(getattr(changed, name)):
-            object.__setattr__(changed, name, value)
-    return changed
+        if hasattr(task_copy, name) and not callable(getattr(task_copy, name)):
+            object.__setattr__(task_copy, name, value)
+    return task_copy
 
 
 def project_time(moment: datetime) -> datetime:

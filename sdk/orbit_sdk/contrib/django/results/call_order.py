@@ -51,14 +51,14 @@ def page_after(
     If all pages have the same `limit`, they list each result once.
     """
     if before is None:
-        shown = _in_call_order(read_after(None, limit))
+        sorted_page = _in_call_order(read_after(None, limit))
     else:
         page = _read_next_page(read_after, before, before_key, limit)
-        shown = _in_call_order(page)
-        if not _can_continue_after(read_after, page, shown, limit):
+        sorted_page = _in_call_order(page)
+        if not _can_continue_after(read_after, page, sorted_page, limit):
             # The last result read stays last, so that the next page can simply read on from it.
-            shown = [*_in_call_order(page[:-1]), page[-1]]
-    return [listed.result for listed in shown]
+            sorted_page = [*_in_call_order(page[:-1]), page[-1]]
+    return [listed.result for listed in sorted_page]
 
 
 def call_key(entry: "OutboxEntry | None") -> CallKey | None:
@@ -117,8 +117,8 @@ def _find_last_read_id(read_after: ReadAfter, last_shown_id: str, limit: int) ->
     results = _read_first_pages(read_after, last_shown_id, limit)
     for start in range(0, len(results), limit):
         page = results[start : start + limit]
-        shown = _in_call_order(page)
-        if shown[-1].result.id == last_shown_id:
+        sorted_page = _in_call_order(page)
+        if sorted_page[-1].result.id == last_shown_id:
             return page[-1].result.id
     return last_shown_id
 

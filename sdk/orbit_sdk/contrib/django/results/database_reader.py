@@ -107,10 +107,10 @@ class DatabaseReader(TaskReader):
     ) -> T:
         """Like `_look_up`, for something that belongs to one task. Raises NotFound."""
         check_id(task_id, place="task_id")
-        found = self._look_up(task_id, from_tables, from_api)
-        if found is None:
+        answer = self._look_up(task_id, from_tables, from_api)
+        if answer is None:
             raise NotFound(code="NOT_FOUND", status=404, message=NO_SUCH_TASK)
-        return found
+        return answer
 
     def _look_up(
         self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_api: Callable[[Q], T]
@@ -121,11 +121,11 @@ class DatabaseReader(TaskReader):
         """
         try:
             with own_statements(), orbit_tables() as tables:  # `own_statements` limits the time of each query.
-                stored = StoredTasks(tables, self._node.application, self._node.namespace)
-                found = from_tables(stored, wanted)
-                if found is not None:
-                    return found
-                database_id = stored.database_id()
+                stored_tasks = StoredTasks(tables, self._node.application, self._node.namespace)
+                answer = from_tables(stored_tasks, wanted)
+                if answer is not None:
+                    return answer
+                database_id = stored_tasks.database_id()
             # This text is used only if the check below shows that the tables are the wrong ones.
             problem = "they are not those of the database that has the project's tasks"
         except (DatabaseError, ConfigError) as error:

@@ -73,8 +73,8 @@ def _read(
         task_id = last_id if last_entry is None else last_entry.task_id
         search = search._replace(before=building.get_task(backend.reader, task_id, last_id))
 
-    found = _with_outbox(backend, search, unsent_entry) if backend.uses_outbox else _in_orbit(backend, search, None)
-    return list(islice(found, search.limit))
+    results = _with_outbox(backend, search, unsent_entry) if backend.uses_outbox else _in_orbit(backend, search, None)
+    return list(islice(results, search.limit))
 
 
 def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: "OutboxEntry | None") -> Iterable[Listed]:
@@ -92,8 +92,8 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: "OutboxEn
     # `without_duplicates` keeps the later read.
     waiting = list(islice(_of_entries(backend, outbox.waiting()), search.limit))
     failed = list(islice(_of_entries(backend, outbox.failed()), search.limit))
-    accepted = islice(_in_orbit(backend, search, outbox), search.limit)
-    tasks_and_failed = heapq.merge(accepted, failed, key=lambda listed: listed.created_at, reverse=True)
+    in_orbit = islice(_in_orbit(backend, search, outbox), search.limit)
+    tasks_and_failed = heapq.merge(in_orbit, failed, key=lambda listed: listed.created_at, reverse=True)
     without_duplicates = {listed.result.id: listed for listed in (*waiting, *tasks_and_failed)}
     return without_duplicates.values()
 
@@ -112,11 +112,11 @@ def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: "TaggedEntries |
     while True:
         page = backend.reader.with_tag(search)
         entries = {} if outbox is None else outbox.of_tasks(page)  # the tasks' outbox entries, by task ID
-        for found in page:
+        for match in page:
             with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
-                entry = entries.get(found.task.task_id)
-                result = building.result_of_found(backend, found, entry)
-                yield Listed(building.project_time(found.task.created_at), result, call_key(entry))
+                entry = entries.get(match.task.task_id)
+                result = building.result_of_found(backend, match, entry)
+                yield Listed(building.project_time(match.task.created_at), result, call_key(entry))
         if len(page) < search.limit:
             return
         search = search._replace(before=page[-1].task)

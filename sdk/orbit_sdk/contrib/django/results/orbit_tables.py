@@ -67,9 +67,9 @@ def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTabl
 @contextmanager
 def _mysql(project: BaseDatabaseWrapper, database: str) -> Iterator[OrbitTables]:
     """Use the project's connection if it is outside a transaction, and has the options that the read needs."""
-    given = project.settings_dict["OPTIONS"]
-    options = given | _MYSQL_OPTIONS
-    has_needed_options = all(given.get(name, value) == value for name, value in _MYSQL_OPTIONS.items())
+    project_options = project.settings_dict["OPTIONS"]
+    options = project_options | _MYSQL_OPTIONS
+    has_needed_options = all(project_options.get(name, value) == value for name, value in _MYSQL_OPTIONS.items())
     # A transaction would keep metadata locks on Orbit's tables until it ends, which would block a migration.
     can_share = project.get_autocommit() and has_needed_options
     with nullcontext(project) if can_share else _second_connection(project, OPTIONS=options) as connection:

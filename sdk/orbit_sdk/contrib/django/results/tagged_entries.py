@@ -95,8 +95,8 @@ class TaggedEntries:
 
         task_id_by_entry_id = {}
         # Despite its module, `find_entries` only looks entries up by their references, in one query.
-        for reference, located in cancels.find_entries(task_id_by_reference).items():
-            task_id_by_entry_id[located.pk] = task_id_by_reference[reference]
+        for reference, entry_columns in cancels.find_entries(task_id_by_reference).items():
+            task_id_by_entry_id[entry_columns.pk] = task_id_by_reference[reference]
 
         by_task_id = {}
         for entry in OutboxEntry.objects.using(self._tagged.db).filter(pk__in=task_id_by_entry_id):

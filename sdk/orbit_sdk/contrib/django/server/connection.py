@@ -77,8 +77,8 @@ def _is_in_environment() -> bool:
 
 def is_in_options(options: Mapping[str, Any]) -> bool:
     """Return whether the options themselves name a server."""
-    is_given = "CLIENT" in options or options.get("NODE") is not None
-    return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE"))
+    has_client_or_node = "CLIENT" in options or options.get("NODE") is not None
+    return has_client_or_node or bool(options.get("URL") or options.get("CREDENTIALS_FILE"))
 
 
 def needs_development_node(options: Mapping[str, Any]) -> bool:
@@ -135,8 +135,8 @@ def find_credentials(options: Mapping[str, Any]) -> Credentials:
     if node is not None:
         return node.credentials(node_urls(node)[0])
     if "CLIENT" in options:
-        given: Credentials = options["CLIENT"].credentials
-        return given
+        client_credentials: Credentials = options["CLIENT"].credentials
+        return client_credentials
     url = options.get("URL") or os.environ.get(URL_VARIABLE)
     if options.get("CREDENTIALS_FILE"):
         return Credentials.from_file(options["CREDENTIALS_FILE"], url=url)

@@ -44,9 +44,9 @@ def derived_database() -> DerivedDatabase:
     """Return where Orbit's tables belong. It makes no query, so they may not exist. Raises ConfigError."""
     alias = router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
     vendor = connections[alias].vendor
-    given = connections[alias].settings_dict
-    name = str(given["NAME"] or "")
-    setting, engine = "ENGINE", given["ENGINE"]
+    database_settings = connections[alias].settings_dict
+    name = str(database_settings["NAME"] or "")
+    setting, engine = "ENGINE", database_settings["ENGINE"]
     if engine == "django_tenants.postgresql_backend":  # This backend connects through another, which is checked.
         setting, engine = "ORIGINAL_BACKEND", getattr(settings, "ORIGINAL_BACKEND", "django.db.backends.postgresql")
     if engine not in _ENGINES:

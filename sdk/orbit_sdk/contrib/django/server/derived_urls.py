@@ -46,13 +46,21 @@ def derived_url() -> str:
         )
     if database.vendor == "sqlite":
         return f"sqlite:///{database.name}"
-    given = connections[database.alias].settings_dict
-    login = {name.lower(): given[name] for name in ("USER", "PASSWORD", "HOST", "PORT") if given[name]}
-    options = {name: value for name, value in given["OPTIONS"].items() if name not in _SESSION_OPTIONS[database.vendor]}
+    database_settings = connections[database.alias].settings_dict
+    login = {
+        name.lower(): database_settings[name]
+        for name in ("USER", "PASSWORD", "HOST", "PORT")
+        if database_settings[name]
+    }
+    options = {
+        name: value
+        for name, value in database_settings["OPTIONS"].items()
+        if name not in _SESSION_OPTIONS[database.vendor]
+    }
     # Django lets OPTIONS override the other keys on MySQL, but not on PostgreSQL.
     if database.vendor == "mysql":
         return Secret(_mysql_url(database, login | options))
-    return Secret(_postgresql_url(_texts({"dbname": given["NAME"]} | options | login)))
+    return Secret(_postgresql_url(_texts({"dbname": database_settings["NAME"]} | options | login)))
 
 
 def _postgresql_url(values: dict[str, str]) -> str:

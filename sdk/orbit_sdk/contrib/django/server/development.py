@@ -150,9 +150,9 @@ class DevelopmentNode:
 
         It prefers a server that the user has installed: in `.orbit`, beside this Python, or on the PATH.
         """
-        for supplied in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
-            if supplied.exists():
-                return [str(supplied)]
+        for program in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
+            if program.exists():
+                return [str(program)]
         on_path = shutil.which(PROGRAM)
         if on_path is not None:
             return [on_path]

@@ -61,13 +61,13 @@ def node_urls(node: NodeOptions) -> list[str]:
     if url:
         return [url]
     machine = socket.gethostname()
-    listed = _addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at")
-    live = [row for row in listed if not _has_stopped(row)]
-    if not live:
+    unexpired_rows = _addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at")
+    live_rows = [row for row in unexpired_rows if not _has_stopped(row)]
+    if not live_rows:
         raise ConnectionLost(f"no Orbit node is running; {advice_to_start()}")
-    _require_own(frozenset((row.pk, row.url) for row in live))
-    local = [row.url for row in live if row.machine == machine]
-    remote = [row.url for row in live if row.machine != machine and not is_loopback(_host(row.url))]
+    _require_own(frozenset((row.pk, row.url) for row in live_rows))
+    local = [row.url for row in live_rows if row.machine == machine]
+    remote = [row.url for row in live_rows if row.machine != machine and not is_loopback(_host(row.url))]
     if not local and not remote:
         raise ConnectionLost(
             "Orbit's nodes run on other machines and listen only on loopback addresses. "

@@ -216,21 +216,21 @@ class DatabaseGuard:
 
 def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> dict[str, str]:
     """Return each objection to Orbit's database, with what a confirmation would allow despite it."""
-    found = {}
+    objections = {}
     is_another = row.database_id != database_id
     if is_another:
-        moved = (
+        moved_message = (
             f"NODE leads to the Orbit database {database_id}, but the tasks of {row.namespace} are in "
             f'{row.database_id}. Check NODE["DATABASE_URL"]. An SQLite file must be on a persistent volume that every '
             "process shares"
         )
-        found[moved] = f"leave the tasks in {row.database_id} behind"
+        objections[moved_message] = f"leave the tasks in {row.database_id} behind"
     is_confirmed_copy = row.accepts_copy and not is_another  # A confirmation applies only to the adopted database.
     if is_copy and not is_confirmed_copy:
-        found[_ORBIT_COPY] = "run the copied tasks, schedules and webhooks here"
+        objections[_ORBIT_COPY] = "run the copied tasks, schedules and webhooks here"
     if is_restored and not is_another and not row.accepts_copy:  # Another database cannot know the sent tasks.
-        found[_RESTORED] = "continue without the missing tasks"
-    return found
+        objections[_RESTORED] = "continue without the missing tasks"
+    return objections
 
 
 def confirm_database(namespace: str | None, database_id: str, project: ProjectGuard | None = None) -> None:

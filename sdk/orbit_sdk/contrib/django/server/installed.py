@@ -52,13 +52,13 @@ def server_version(python: Path) -> str:
     """Return the version of the server in another environment. Raises ServerNotInstalled."""
     command, environ = [str(python), *_SERVER, "--version"], isolated_environment()
     try:
-        done = subprocess.run(command, env=environ, input="", capture_output=True, text=True, check=False)  # noqa: S603
+        process = subprocess.run(command, env=environ, input="", capture_output=True, text=True, check=False)  # noqa: S603
     except OSError as error:
         reason = error.strerror
     else:
-        if done.returncode == 0 and re.fullmatch(r"\d\S+\n", done.stdout):
-            return done.stdout.strip()
-        reason = done.stderr.strip().rpartition("\n")[2] or "it printed no version"
+        if process.returncode == 0 and re.fullmatch(r"\d\S+\n", process.stdout):
+            return process.stdout.strip()
+        reason = process.stderr.strip().rpartition("\n")[2] or "it printed no version"
     raise ServerNotInstalled(
         f'NODE["PYTHON"] is {python}, which cannot run Orbit\'s server ({reason}). Run `manage.py orbit_install`'
     )
@@ -87,17 +87,17 @@ def invalid_settings(node: NodeOptions) -> list[str]:
     """Let the server validate its settings for `manage.py check`, and return its messages. Raises ConfigError."""
     environ = server_environment(node, node.port)
     command = [_python(node), *_VALIDATOR]
-    done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
-    return done.stderr.splitlines() if done.returncode else []
+    process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
+    return process.stderr.splitlines() if process.returncode else []
 
 
 def library_problem(node: NodeOptions) -> str | None:
     """Return why the server would refuse to start with its libraries, or None. Raises ServerNotInstalled."""
     command, environ = [_python(node), *_LIBRARY_CHECK], _python_environment(node)
-    done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
-    if done.returncode == 0:
+    process = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
+    if process.returncode == 0:
         return None
-    return done.stderr.strip().rpartition("\n")[2] or f"Importing them ended with status {done.returncode}."
+    return process.stderr.strip().rpartition("\n")[2] or f"Importing them ended with status {process.returncode}."
 
 
 def predates_heartbeats() -> bool:
@@ -123,11 +123,11 @@ def published_host(node: NodeOptions) -> str:
     name = socket.gethostname()
     family = socket.AF_INET6 if ":" in node.host else socket.AF_INET
     try:
-        found = [ipaddress.ip_address(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(name, None, family)]
+        addresses = [ipaddress.ip_address(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(name, None, family)]
     except (socket.gaierror, UnicodeError):  # A container's name can be too long for DNS.
         return name
     # Debian maps the host name to a loopback address. Other machines may still be able to resolve the name.
-    for address in found:
+    for address in addresses:
         if not address.is_loopback and not address.is_link_local:
             return str(address)
     return name

@@ -37,28 +37,28 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
     If the site is mounted but the project's host is not known, the result is a path without a host. It is empty if
     neither a mount nor a proxy serves the site.
     """
-    given = given_site_url(options)
-    if given:
-        return given
+    configured_url = given_site_url(options)
+    if configured_url:
+        return configured_url
     node = node_options(options)
-    proxied = _proxied_url(node) if node else ""
+    proxy_url = _proxied_url(node) if node else ""
     # Without a login key, a mount lets nobody in. With NODE, the key is derived from the project's secret key.
     can_vouch_for_users = node or options.get("LOGIN_KEY")
-    path = mounted_path(alias) if can_vouch_for_users else None
+    mount_path = mounted_path(alias) if can_vouch_for_users else None
     origin = _project_origin()
-    if path is None:  # There is no usable mount. If there is no proxy either, the result is empty.
-        return proxied
-    if proxied and not origin:  # The mount would give only a path, so the proxy's complete URL is better.
-        return proxied
-    return origin + _in_served_language(path).rstrip("/")
+    if mount_path is None:  # There is no usable mount. If there is no proxy either, the result is empty.
+        return proxy_url
+    if proxy_url and not origin:  # The mount would give only a path, so the proxy's complete URL is better.
+        return proxy_url
+    return origin + _in_served_language(mount_path).rstrip("/")
 
 
 def given_site_url(options: Mapping[str, Any]) -> str:
     """Return ORBIT_SITE_URL from NODE["SETTINGS"] or the environment, without `/admin`. It is empty if not set."""
     node = node_options(options)
     in_node_settings = None if node is None else node.server_settings.get("ORBIT_SITE_URL")
-    given = in_node_settings or os.environ.get("ORBIT_SITE_URL", "")
-    return given.rstrip("/").removesuffix("/admin")
+    url = in_node_settings or os.environ.get("ORBIT_SITE_URL", "")
+    return url.rstrip("/").removesuffix("/admin")
 
 
 def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
@@ -91,9 +91,9 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
     except NoReverseMatch:
         return ""
     site = site_url(options, alias)
-    mounted = _in_served_language(mounted_path(alias) or "").rstrip("/")
-    if mounted and site.endswith(mounted):  # What precedes the mount's path is then the project's own address.
-        return site.removesuffix(mounted) + path
+    mount_path = _in_served_language(mounted_path(alias) or "").rstrip("/")
+    if mount_path and site.endswith(mount_path):  # What precedes the mount's path is then the project's own address.
+        return site.removesuffix(mount_path) + path
     return _project_origin() + path
 
 

@@ -286,12 +286,12 @@ def _ask_to_stop(channel: socket.socket) -> None:
 def listen(host: str, ports: Iterable[int]) -> socket.socket:
     """Listen on the first of `ports` that is free. Port 0 means any port. Raises ConfigError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    taken = []
+    ports_in_use = []
     for port in ports:
         try:
             return socket.create_server((host, port), family=family)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise ConfigError(f"the node cannot listen on {host}, port {port}: {error.strerror}") from None
-            taken.append(str(port))
-    raise ConfigError(f"the node cannot listen on {host}: these ports are in use: {', '.join(taken)}")
+            ports_in_use.append(str(port))
+    raise ConfigError(f"the node cannot listen on {host}: these ports are in use: {', '.join(ports_in_use)}")

@@ -21,12 +21,12 @@ def hide_secret_settings() -> None:
     """Hide the secrets in TASKS, and the settings and environment variables that they were taken from."""
     tasks = getattr(settings, "TASKS", None)
     backends = tasks.values() if isinstance(tasks, Mapping) else ()
-    found: list[Secret] = []
+    secrets: list[Secret] = []
     for backend in backends:
         if isinstance(backend, Mapping):
-            found += hide_secrets(backend.get("OPTIONS"))
-    _hide_in_other_settings(found)
-    _hide_in_requests(found)
+            secrets += hide_secrets(backend.get("OPTIONS"))
+    _hide_in_other_settings(secrets)
+    _hide_in_requests(secrets)
 
 
 def _hide_in_other_settings(secrets: list[Secret]) -> None:

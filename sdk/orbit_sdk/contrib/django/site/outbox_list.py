@@ -71,9 +71,9 @@ class OutboxChangeList(ChangeList):
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[OutboxEntry]:
         """Return the entries of the scope that match the search and the filters, or those ticked for an action."""
         entries: QuerySet[OutboxEntry] = super().get_queryset(request, exclude_parameters)
-        selected = _selected_ids(request)
-        if selected:
-            return entries.filter(pk__in=selected)
+        selected_ids = _selected_ids(request)
+        if selected_ids:
+            return entries.filter(pk__in=selected_ids)
         if self.scope.kind is Kind.STATE:
             # To avoid a sort, the database might read the whole table in the order of its primary key, and not use the
             # index of states. Ordering by `pk + 0` gives the same order, and rules that plan out.

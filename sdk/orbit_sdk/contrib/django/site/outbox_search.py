@@ -45,13 +45,13 @@ def in_state(state: str) -> QuerySet[OutboxEntry]:
 
 def exact_matches(term: str) -> list[OutboxEntry]:
     """Return the entries with this key or result ID, or else an entry with this task ID, if one can be located."""
-    found = list(all_entries().filter(key_digest=outbox.digest_of(term)))
+    matches = list(all_entries().filter(key_digest=outbox.digest_of(term)))
     identifier = term.lower()
     if is_id(identifier):
-        found += outbox.with_reference(identifier)
-    if not found and _TASK_ID.fullmatch(identifier):
-        found = _by_stored_reference(identifier) or _by_time(identifier)
-    return found
+        matches += outbox.with_reference(identifier)
+    if not matches and _TASK_ID.fullmatch(identifier):
+        matches = _by_stored_reference(identifier) or _by_time(identifier)
+    return matches
 
 
 def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
@@ -92,7 +92,7 @@ def _by_time(task_id: str) -> list[OutboxEntry]:
     with connection.cursor() as cursor:
         for size in _PROBE_SIZES:
             cursor.execute(candidates, [connection.ops.adapt_datetimefield_value(latest), size])
-            found = [entry_id for entry_id, its_task_id in cursor.fetchall() if its_task_id == task_id]
-            if found:
-                return list(all_entries().filter(pk=min(found)))
+            matching_ids = [entry_id for entry_id, its_task_id in cursor.fetchall() if its_task_id == task_id]
+            if matching_ids:
+                return list(all_entries().filter(pk=min(matching_ids)))
     return []

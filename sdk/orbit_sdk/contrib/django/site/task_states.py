@@ -68,8 +68,8 @@ def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[
 def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
     with orbit_tables() as tables:
         rows = StoredTasks(tables, node.application, node.namespace).states(task_ids)
-    found = {row["task_id"]: _status_of_row(row) for row in rows}
-    return [found.get(task_id, TaskStatus(task_id)) for task_id in task_ids]
+    status_by_id = {row["task_id"]: _status_of_row(row) for row in rows}
+    return [status_by_id.get(task_id, TaskStatus(task_id)) for task_id in task_ids]
 
 
 def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
@@ -79,8 +79,8 @@ def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[T
     That page usually has the entries' tasks, and any others are fetched one by one.
     """
     deadline = time.monotonic() + READ_SECONDS
-    missing = dict.fromkeys(entry.task_id for entry in entries)
-    if len(missing) > 1:
+    missing_ids = dict.fromkeys(entry.task_id for entry in entries)
+    if len(missing_ids) > 1:
         period = query_of(
             created_from=min(entry.created_at for entry in entries).astimezone(UTC) - CLOCK_SKEW,
             created_to=max(entry.updated_at for entry in entries).astimezone(UTC) + CLOCK_SKEW,
@@ -88,10 +88,10 @@ def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[T
         # `page` here and `get` below only describe a request. `client.call` sends it.
         listing = page("/v1/tasks", TaskSummary, PAGE_LIMIT_MAX, query=period)
         for task in client.call(replace(listing, seconds_max=READ_SECONDS)).items:
-            if task.task_id in missing:
-                del missing[task.task_id]
+            if task.task_id in missing_ids:
+                del missing_ids[task.task_id]
                 yield _status_of_task(task)
-    for task_id in missing:
+    for task_id in missing_ids:
         seconds_left = deadline - time.monotonic()
         if seconds_left <= 0:
             raise ConnectionLost(f"reading them takes more than {READ_SECONDS:g} seconds")

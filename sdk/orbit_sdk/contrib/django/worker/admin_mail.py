@@ -80,9 +80,9 @@ class AdminMail:
             return CHECK_SECONDS
         for alert in self._claim({"kind": "DEAD_LETTERS"}, "failed tasks"):
             self._send(alert, "Fix the cause, then replay or dismiss the tasks:", self._link_of(alert))
-        began = time.monotonic()
+        began_at = time.monotonic()
         refusals = find_refusals(self._destination)
-        pause = max(CHECK_SECONDS, PAUSE_RATIO * (time.monotonic() - began))
+        pause = max(CHECK_SECONDS, PAUSE_RATIO * (time.monotonic() - began_at))
         if refusals is not None:
             self._send_refusals(refusals)
         return min(pause, PAUSE_SECONDS_MAX)

@@ -55,12 +55,12 @@ class DatabaseWatch:
         """Return when the database is usable. Raises JobFailed once a problem has lasted for its limit."""
         # Outages and refused logins have different limits, so each limit (`seconds_max`) maps to its own start time.
         # With a single start time, one refused login late in an outage would at once exceed the limit for logins.
-        first_seen: dict[float, float] = {}
+        began_at_by_limit: dict[float, float] = {}
         while True:
             problem = self._find_problem()
             if problem is None:
                 return
-            seconds = time.monotonic() - first_seen.setdefault(problem.seconds_max, time.monotonic())
+            seconds = time.monotonic() - began_at_by_limit.setdefault(problem.seconds_max, time.monotonic())
             if seconds >= problem.seconds_max:
                 raise JobFailed(f"the database {self._alias!r} has been unusable for {seconds:.0f} s: {problem.reason}")
             if stopping.wait(PAUSE_SECONDS):

@@ -217,13 +217,13 @@ def run_attempt(
 
 def _copied_arguments(result: OrbitTaskResult) -> Arguments:
     """Return copies of the result's arguments, as the task's function takes them."""
-    types = types_of(result.task)
+    call_types = types_of(result.task)
 
     def copy_argument(value: Any, parameter_name: str, _place: str) -> Any:
         # `with_choices` restores enum members that were sent as strings or integers.
-        return types.with_choices(_copy(value), parameter_name)
+        return call_types.with_choices(_copy(value), parameter_name)
 
-    return types.each(copy_argument, result.args, result.kwargs)
+    return call_types.each(copy_argument, result.args, result.kwargs)
 
 
 def _copy(value: Any) -> Any:

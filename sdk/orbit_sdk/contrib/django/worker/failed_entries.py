@@ -70,11 +70,11 @@ class FailedEntries:
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
         # A CANCELING entry has not failed yet. A relay may have sent it before the cancel, and only the delivery of
         # the cancel command will show whether Orbit has the task.
-        current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
+        failed_now = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
         search_seconds = time.monotonic() - started_at
         self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)
-        self._seen &= current  # Forget the entries that the search no longer finds.
-        for pk, updated_at in sorted(current - self._seen):
+        self._seen &= failed_now  # Forget the entries that the search no longer finds.
+        for pk, updated_at in sorted(failed_now - self._seen):
             yield from filter(self._is_watched, failed.filter(pk=pk, updated_at=updated_at))
             self._seen.add((pk, updated_at))
 
@@ -92,10 +92,12 @@ class FailedEntries:
         To keep writes rare, a position is saved only if it would move by more than OVERLAP.
         """
         new_position = self._searched_at - OVERLAP
-        behind = [handler for handler, position in self._since.items() if position < new_position - OVERLAP]
-        if behind:
-            FeedPosition.objects.filter(pk__in=map(self._position_id, behind)).update(cursor=new_position.isoformat())
-            self._since.update(dict.fromkeys(behind, new_position))
+        lagging_handlers = [handler for handler, position in self._since.items() if position < new_position - OVERLAP]
+        if lagging_handlers:
+            FeedPosition.objects.filter(pk__in=map(self._position_id, lagging_handlers)).update(
+                cursor=new_position.isoformat()
+            )
+            self._since.update(dict.fromkeys(lagging_handlers, new_position))
 
     def _position_id(self, handler: str) -> int:
         """Return the primary key of the row in `FeedPosition` that has this task's position."""

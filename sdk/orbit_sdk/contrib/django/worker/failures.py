@@ -129,13 +129,13 @@ class FailedTasks:
         while len(page) == FAILURES_MAX and all(map(self._is_postponed, page)):
             page = self._unconfirmed(after=page[-1])
         new_ids = [task_id for task_id in page if not self._is_postponed(task_id)]
-        handled = []
+        followed_ids = []
         for task_id in new_ids:
             enqueue_follower = partial(self._follow_task, task_id, restored)
             if self._postponed.attempt(_follower_name(task_id), enqueue_follower):
-                handled.append(task_id)
-        if handled:
-            self._client.call(post("/v1/failures:confirm", {"task_ids": handled}, lambda answer: None))
+                followed_ids.append(task_id)
+        if followed_ids:
+            self._client.call(post("/v1/failures:confirm", {"task_ids": followed_ids}, lambda answer: None))
         return len(page) if new_ids else 0
 
     def _is_postponed(self, task_id: str) -> bool:

@@ -156,8 +156,8 @@ def _run_in_memory(
     # the field is set only when needed.
     if tags:
         submission = replace(submission, tags=tags)
-    accepted = orbit.submit_task(result.id, submission)
-    result.metadata.update(task_id=accepted.task_id)
+    acceptance = orbit.submit_task(result.id, submission)
+    result.metadata.update(task_id=acceptance.task_id)
     result.attach(orbit)
     update_result(result, enqueued_at=_now())
     signals.send("task_enqueued", type(backend), result)
@@ -168,13 +168,13 @@ def _new_result(
     backend: "ImmediateBackend", task: DjangoTask, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
     """Build the READY result of a call."""
-    ready = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
+    plain_result = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
     names = [member.name for member in fields(compat.TaskResult) if member.init]
     # Django's constructor accepts only arguments that are JSON, so the real ones are added afterwards.
-    members: dict[str, Any] = {name: getattr(ready, name) for name in names} | {"args": [], "kwargs": {}}
+    members: dict[str, Any] = {name: getattr(plain_result, name) for name in names} | {"args": [], "kwargs": {}}
     result = ImmediateResult(**members)
-    result.args.extend(ready.args)
-    result.kwargs.update(ready.kwargs)
+    result.args.extend(plain_result.args)
+    result.kwargs.update(plain_result.kwargs)
     return result
 
 
@@ -227,10 +227,10 @@ class _ImmediateOrbit(SimulatedOrbit):
         """Run tasks and skip ahead over their sleeps, until each has ended or waits for a signal or for children."""
         while True:
             self.run_pending(self._handlers)
-            due = [row.available_at for row in self.store.tasks.values() if _waits_only_for_time(row)]
-            if not due:
+            wake_times = [row.available_at for row in self.store.tasks.values() if _waits_only_for_time(row)]
+            if not wake_times:
                 return
-            self.advance(max(0.0, (min(due) - self.store.now()).total_seconds()))
+            self.advance(max(0.0, (min(wake_times) - self.store.now()).total_seconds()))
 
     def _new_publisher(self) -> ChildPublisher:
         """Return the object through which a running task submits its children."""
@@ -261,8 +261,8 @@ class _ImmediateOrbit(SimulatedOrbit):
             result = self._root
         else:
             # A child's arguments are in its payload. Those that `typed` lists are converted back from JSON.
-            stored = wrapped_arguments(payload["args"], payload["kwargs"], payload.get("typed", ()))
-            child = _new_result(self._backend, task, task_id, *types_of(task).arguments(*stored))
+            stored_arguments = wrapped_arguments(payload["args"], payload["kwargs"], payload.get("typed", ()))
+            child = _new_result(self._backend, task, task_id, *types_of(task).arguments(*stored_arguments))
             result = self._results.setdefault(task_id, child)
             building.set_tags(result, ctx.tags)
         now = _now()

@@ -39,26 +39,26 @@ def poll(
     """
     guard_connections()  # This lets `own_statements` limit the time of each SQL statement in a check.
     pause = 0.0
-    last_failure: type[Exception] | None = None
+    last_error_type: type[Exception] | None = None
     while not stopping.wait(pause):
         # After a failure, the check uses a connection of its own. It may need a longer time limit for its statements,
         # which the other jobs would reset on the shared connection.
-        borrows_connection = shares_connection and last_failure is None
+        borrows_connection = shares_connection and last_error_type is None
         try:
             with job_connection.borrowed() if borrows_connection else nullcontext(), own_statements():
                 pause = check()
-            if last_failure is not None:
+            if last_error_type is not None:
                 _log.warning("This worker can %s again.", purpose)
-            last_failure = None
+            last_error_type = None
         except PermissionDenied as error:
-            if last_failure is not type(error):
+            if last_error_type is not type(error):
                 _log.warning("This worker cannot %s: %s. Its credential needs the action tasks:read.", purpose, error)
-            pause, last_failure = DENIED_SECONDS, type(error)
+            pause, last_error_type = DENIED_SECONDS, type(error)
         except (OrbitError, DatabaseError) as error:
-            if last_failure is not type(error):
+            if last_error_type is not type(error):
                 _log.error("This worker cannot %s: %s. It will retry.", purpose, error)
             close_old_connections()
-            pause, last_failure = FAILURE_SECONDS, type(error)
+            pause, last_error_type = FAILURE_SECONDS, type(error)
         finally:
             release()
     if shares_connection:

@@ -18,12 +18,12 @@ _log = logging.getLogger("orbit_sdk.tasks")
 
 def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
     """Create or update each queue, and report what changes. Safe to repeat, and to run in several processes."""
-    existing: dict[str, Queue] = {}
+    queue_by_name: dict[str, Queue] = {}
     for name, limits in declared.items():
         try:
-            if not existing:  # The queues are listed inside the loop, so that a denial is reported for each name.
-                existing = {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
-            queue = existing.get(name) or _create(client, name, limits)
+            if not queue_by_name:  # The queues are listed inside the loop, so that a denial is reported for each name.
+                queue_by_name = {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
+            queue = queue_by_name.get(name) or _create(client, name, limits)
             changes = _update(client, queue, limits)
         # This is no error: a worker with a restricted credential may use the same settings as others, which apply them.
         except PermissionDenied:
@@ -37,17 +37,19 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
 def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
     """Report the limits of queues that the project does not declare. They stay: an operator may have set them."""
     try:
-        unlisted = [queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared]
+        unlisted_queues = [
+            queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared
+        ]
     # This must not stop the start. A worker needs no queues:read, and reports an unreachable server elsewhere.
     except OrbitError as error:
         _log.info("The limits of queues that are not in QUEUE_LIMITS cannot be read: %s", error)
         return
-    for queue in unlisted:
+    for queue in unlisted_queues:
         limits = {name: getattr(queue, name) for name in LIMIT_NAMES}
-        kept = [f"{name} {_text(limit)}" for name, limit in limits.items() if limit is not None]
-        if kept:
+        limit_texts = [f"{name} {_text(limit)}" for name, limit in limits.items() if limit is not None]
+        if limit_texts:
             report(
-                f"the queue {queue.name!r} is not in QUEUE_LIMITS, and keeps its limits: {', '.join(kept)}. "
+                f"the queue {queue.name!r} is not in QUEUE_LIMITS, and keeps its limits: {', '.join(limit_texts)}. "
                 f"To remove them, list it as {queue.name!r}: {{}}"
             )
 

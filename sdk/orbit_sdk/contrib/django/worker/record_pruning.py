@@ -77,9 +77,9 @@ class RecordPruner:
     def delete_batches(self) -> Iterator[int]:
         """Delete the obsolete records in every database, and yield the size of each batch."""
         for alias in filter(has_records, _written_databases()):
-            old = CompletionRecord.objects.using(alias).filter(used_at__lt=timezone.now() - AGE_MIN)
-            for queue_id, handler in old.values_list("queue_id", "handler").distinct():
-                yield from self._delete(old.filter(queue_id=queue_id, handler=handler), queue_id, handler)
+            old_records = CompletionRecord.objects.using(alias).filter(used_at__lt=timezone.now() - AGE_MIN)
+            for queue_id, handler in old_records.values_list("queue_id", "handler").distinct():
+                yield from self._delete(old_records.filter(queue_id=queue_id, handler=handler), queue_id, handler)
 
     def _delete(self, old: QuerySet[CompletionRecord], queue_id: str, handler: str) -> Iterator[int]:
         """Delete the old records of one queue and handler, oldest first, and yield the size of each batch.

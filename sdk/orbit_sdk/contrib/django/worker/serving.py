@@ -227,33 +227,33 @@ class ProjectService:
         Raises ConfigError for a name that neither the project nor Orbit knows, because a worker would create that queue
         and stay idle.
         """
-        declared = self._tasks.queues or ["default"]
+        declared_queues = self._tasks.queues or ["default"]
         for name in queues:
-            if name in declared:
+            if name in declared_queues:
                 continue
             # Look the name up with separate credentials, because a lookup through `self.client` would create the queue.
-            existing = with_queue_lookup(connection.find_credentials(self._tasks.backend.options))
+            lookup_credentials = with_queue_lookup(connection.find_credentials(self._tasks.backend.options))
             try:
-                existing.queue_id(name)
+                lookup_credentials.queue_id(name)
             except InvalidRequest as error:
                 if isinstance(error.__cause__, LookupDenied):
                     raise ConfigError(f"--queue: {error.reason}") from None
-                known = ", ".join(sorted({*declared, *existing.queues}))
+                names = ", ".join(sorted({*declared_queues, *lookup_credentials.queues}))
                 advice = "To add a queue, list it in QUEUES of TASKS."
-                raise ConfigError(f"--queue: there is no queue {name!r}. The queues are: {known}. {advice}") from None
+                raise ConfigError(f"--queue: there is no queue {name!r}. The queues are: {names}. {advice}") from None
         return list(dict.fromkeys(queues))
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, *, is_burst: bool = False) -> Iterator[None]:
         """Set up the other libraries, such as Celery, for the run of `worker` in this process."""
-        with ExitStack() as entered:
+        with ExitStack() as stack:
             for library in self._tasks.libraries:
-                entered.enter_context(library.serving(worker, self.client))
+                stack.enter_context(library.serving(worker, self.client))
                 # `follow` keeps the library's own records up to date. It cannot run in a supervisor, because it calls
                 # the project's hooks, which need a worker's process. With `--burst`, `Burst` calls `catch_up` instead.
                 if not is_burst:
                     update_records = partial(library.follow, self.client)
-                    entered.enter_context(in_background(update_records, on_failure=worker.drain))
+                    stack.enter_context(in_background(update_records, on_failure=worker.drain))
             yield
 
     @contextmanager

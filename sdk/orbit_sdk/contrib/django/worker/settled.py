@@ -100,9 +100,9 @@ class SettledTasks:
 
         def abilities() -> list[str]:
             """Return the names of the tasks whose `on_settled` or `on_failure` task this process can enqueue."""
-            watched = failures.watched() if failures else ()
+            with_on_failure = failures.watched() if failures else ()
             names = list(followed()) if followed else []
-            return names + [f"on_failure:{name}" for name in watched]
+            return names + [f"on_failure:{name}" for name in with_on_failure]
 
         def read() -> float:
             """Check the failures and read one page of events. Return the seconds until the next read."""

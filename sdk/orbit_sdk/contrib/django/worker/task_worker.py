@@ -62,12 +62,12 @@ class ProjectTasks:
     @property
     def queues(self) -> list[str]:
         """The queues of the backend, of its tasks, of the Apps and of other libraries."""
-        found = {*self.backend.queues, *(task.queue_name for task in self.tasks.values())}
+        names = {*self.backend.queues, *(task.queue_name for task in self.tasks.values())}
         for library in self.libraries:
-            found.update(library.queues)
+            names.update(library.queues)
         for app in self._apps.values():
-            found.update(app.queue_names)
-        return sorted(found)
+            names.update(app.queue_names)
+        return sorted(names)
 
     @property
     def uses_on_settled(self) -> bool:

@@ -35,19 +35,19 @@ class UnknownTasks:
     def check(self) -> float:
         """Log the tasks that are new since the last check, and return the seconds until the next one."""
         unknown = self._client.list_tasks(states=[TaskState.UNKNOWN], page_size=200)
-        current = {(task.task_id, task.attempts): task for task in unknown}
-        self._logged.intersection_update(current)
-        unlogged = current.keys() - self._logged
-        resolving = self._resolving() if unlogged else set()
-        for attempt, task in current.items():
-            if attempt not in self._logged and task.task_id not in resolving:
+        task_by_attempt = {(task.task_id, task.attempts): task for task in unknown}
+        self._logged.intersection_update(task_by_attempt)
+        unlogged_attempts = task_by_attempt.keys() - self._logged
+        resolving_ids = self._resolving() if unlogged_attempts else set()
+        for attempt, task in task_by_attempt.items():
+            if attempt not in self._logged and task.task_id not in resolving_ids:
                 self._logged.add(attempt)
                 message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
                 _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
             if attempt not in self._seen and loaded_task(task.handler) is None:
                 self._import_module_of(task.task_id)
-        self._seen = set(current)
-        if current and self._mail is not None:
+        self._seen = set(task_by_attempt)
+        if task_by_attempt and self._mail is not None:
             self._mail.send_next()  # It sends a mail only if the server says that an alert is due.
         return CHECK_SECONDS
 

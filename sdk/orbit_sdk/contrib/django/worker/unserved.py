@@ -165,14 +165,14 @@ class UnservedTasks:
             return True
 
     def _ready_kinds(self) -> Iterator[_Kind]:
-        found = self._client.call(page("/v1/ready-handlers", _ReadyHandlers, PAGE_SIZE))
+        current_page = self._client.call(page("/v1/ready-handlers", _ReadyHandlers, PAGE_SIZE))
         while True:
-            for queue in found.items:
+            for queue in current_page.items:
                 for ready in queue.handlers:
                     yield ready.handler, ready.handler_version, queue.queue_id
-            if found.next_call is None:
+            if current_page.next_call is None:
                 return
-            found = self._client.call(found.next_call)
+            current_page = self._client.call(current_page.next_call)
 
     def _is_unserved(self, name: str, version: str, queue_id: str) -> bool:
         """Return whether the worker lacks this handler or queue, although it may serve the queue."""

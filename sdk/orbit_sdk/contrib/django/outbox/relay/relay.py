@@ -328,9 +328,9 @@ class Relay:
         choice = self._debounce_groups.choose(in_sequence_order)
         self._send(choice.entries, result)
         self._send(self._debounce_groups.followers(choice), result)
-        recorded = result.sent + result.refused + result.later
-        result.seen = max(result.seen, recorded)  # The followers were not in the batch.
-        result.may_have_more = work.has_commands or bool(choice.waiting) or recorded < len(work.entries)
+        outcome_count = result.sent + result.refused + result.later
+        result.seen = max(result.seen, outcome_count)  # The followers were not in the batch.
+        result.may_have_more = work.has_commands or bool(choice.waiting) or outcome_count < len(work.entries)
         if work.has_commands:
             result._count(self._commands.deliver_due(self._outage))
         if work.has_erasures and not self._outage.is_detected:  # The flag also stands for changes of schedules.

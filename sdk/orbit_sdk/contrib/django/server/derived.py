@@ -1,8 +1,8 @@
 """Derives Orbit's database from the project's, if the project runs its own server and names no database for it.
 
-That is so if the option NODE has no DATABASE_URL. Orbit's tables then go next to the outbox: into the schema `orbit` on
-PostgreSQL, and otherwise into a database or file whose name ends with `_orbit`. `derived_urls` builds the URL that the
-server gets.
+That is so if the option NODE has neither DATABASE_URL nor URL. Orbit's tables then go next to the outbox: into the
+schema `orbit` on PostgreSQL, and otherwise into a database or file whose name ends with `_orbit`. `derived_urls` builds
+the URL that the server gets.
 """
 
 from dataclasses import dataclass

@@ -30,22 +30,22 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     created_to = store.now() + timedelta(microseconds=1)  # The bound is exclusive, and must include this moment.
     if "created_to" in document:
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
-    selected = [task for task in matching if task.state in _CANCELABLE]
-    wanted = _without_follow_ups(store, selected, document)
+    cancelable = [task for task in matching if task.state in _CANCELABLE]
+    to_cancel = _without_follow_ups(store, cancelable, document)
     is_dry_run = document.get("dry_run")
-    changed = [] if is_dry_run else wanted
+    stopped_tasks = [] if is_dry_run else to_cancel
     if not is_dry_run and "parent_task_id" not in document:
         store.standing_cancels.append(_standing_cancel(store, document, min(created_to, store.now())))
     children_canceled = 0
-    for task in changed:
+    for task in stopped_tasks:
         store.stop(task)
         if document.get("children") or document.get("tree") or _is_flow(task):
             children_canceled += cancel_descendants(store, task, is_tree=bool(document.get("tree")))
     return {
-        "matched": len(selected),
-        "canceled": sum(task.state is TaskState.CANCELED for task in changed),
-        "cancel_requested": sum(task.state is TaskState.RUNNING for task in changed),
-        "skipped": 0 if is_dry_run else len(selected) - len(wanted),
+        "matched": len(cancelable),
+        "canceled": sum(task.state is TaskState.CANCELED for task in stopped_tasks),
+        "cancel_requested": sum(task.state is TaskState.RUNNING for task in stopped_tasks),
+        "skipped": 0 if is_dry_run else len(cancelable) - len(to_cancel),
         "refused": [],  # the credential has no queue scope
         "children_canceled": children_canceled,
         "created_to": created_to.strftime("%Y-%m-%dT%H:%M:%S.%fZ"),

@@ -55,11 +55,11 @@ def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
     if task.state is not TaskState.READY or queue.paused:
         return None
     running = 0 if task.fairness_key is None else running_by_key(store, queue)[task.fairness_key]
-    by_key = queue.keys.waiting_reason(task.fairness_key, queue.key_defaults, running=running, now=store.now())
+    key_reason = queue.keys.waiting_reason(task.fairness_key, queue.key_defaults, running=running, now=store.now())
     # As on a real server, a paused key is reported before the queue's hold, and the key's other reasons after it.
-    if queue.held_until is not None and (by_key is None or by_key["reason"] != "KEY_PAUSED"):
+    if queue.held_until is not None and (key_reason is None or key_reason["reason"] != "KEY_PAUSED"):
         return {"reason": "QUEUE_HELD", "detail": {"next_at": format_instant(queue.held_until)}}
-    return by_key
+    return key_reason
 
 
 def running_by_key(store: Store, queue: QueueRow) -> Counter[Key]:
@@ -85,8 +85,8 @@ def _next_of_queue(
     if store.policy is Policy.STRICT:
         highest = max(task.priority for task in candidates)
         candidates = [task for task in candidates if task.priority == highest]
-    chosen = queue.keys.choose({task.fairness_key for task in candidates}, running)
-    return min((task for task in candidates if task.fairness_key == chosen), key=partial(_claim_order, store.policy))
+    next_key = queue.keys.choose({task.fairness_key for task in candidates}, running)
+    return min((task for task in candidates if task.fairness_key == next_key), key=partial(_claim_order, store.policy))
 
 
 def _claim_order(policy: Policy, task: TaskRow) -> tuple[Any, datetime]:

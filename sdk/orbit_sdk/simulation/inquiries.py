@@ -128,9 +128,9 @@ class LocalInquiries:
         self._store.reconcile(task.task_id, document, is_automatic=True)
 
 
-def _wait(found: Awaitable[object], task: OfferedTask) -> object:
+def _wait(awaitable: Awaitable[object], task: OfferedTask) -> object:
     """Wait for the answer of an async reconcile function."""
     if not is_in_event_loop():
-        return wait_in_lasting_loop(found, task)
+        return wait_in_lasting_loop(awaitable, task)
     with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
-        return thread.submit(copy_context().run, wait_in_lasting_loop, found, task).result()
+        return thread.submit(copy_context().run, wait_in_lasting_loop, awaitable, task).result()

@@ -148,16 +148,16 @@ class SimulatedOrbit(PollingClient):
         if isinstance(handlers, App):
             self._schedule_clock.fire(self, partial(app_schedules, handlers))
             self._enqueue_on_settled(handlers)
-        known = handlers if isinstance(handlers, Handlers) else handlers.handlers
+        registry = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
         asked: set[Doubt] = set()  # the UNKNOWN tasks whose reconcile functions this call has already asked
         while limit is None or ran < limit:
             with self.store.lock:
-                task = start_next(self.store, partial(_handler_of, handlers=known))
-            if task is not None and (handler := _handler_of(task, known)) is not None:
+                task = start_next(self.store, partial(_handler_of, handlers=registry))
+            if task is not None and (handler := _handler_of(task, registry)) is not None:
                 self._run(task, handler)
                 ran += 1
-            elif not self._inquiries.ask(known, asked):
+            elif not self._inquiries.ask(registry, asked):
                 break  # No task can start, and no reconcile function has decided an UNKNOWN one.
             elif isinstance(handlers, App):  # A reconcile function has decided a task, which may have `on_settled`.
                 self._enqueue_on_settled(handlers)
@@ -287,14 +287,14 @@ class _MemoryTransport:
             case "POST /v1/tasks:cancel":
                 document = decode(request.body or b"{}")
                 filters = {name: str(value) for name, value in document.items()}
-                found = self._find_tasks(filters, document.get("states", ()))
-                return cancel_matching(store, [store.task(task["task_id"]) for task in reversed(found)], document)
+                matches = self._find_tasks(filters, document.get("states", ()))
+                return cancel_matching(store, [store.task(task["task_id"]) for task in reversed(matches)], document)
             case "GET /v1/tasks/{id}":
                 task = store.task(task_id)
-                shown = _task(task, waiting=waiting_reason(store, task))
+                response = _task(task, waiting=waiting_reason(store, task))
                 if query.get("reveal") == "true":
-                    shown["task"]["payload"] = task.document["payload"]
-                return shown
+                    response["task"]["payload"] = task.document["payload"]
+                return response
             case "GET /v1/tasks/{id}/steps":
                 return _steps(store.task(task_id))
             case "GET /v1/tasks/{id}/attempts":
@@ -314,8 +314,8 @@ class _MemoryTransport:
             case "POST /v1/tasks/{id}:run-now":
                 return _task(run_now(store, task_id, document["revision"]))
             case "POST /v1/tasks:run-now":
-                found = self._find_tasks(document, [TaskState.SCHEDULED])
-                return run_matching_now(store, [store.tasks[task["task_id"]] for task in found], document)
+                matches = self._find_tasks(document, [TaskState.SCHEDULED])
+                return run_matching_now(store, [store.tasks[task["task_id"]] for task in matches], document)
             case "POST /v1/tasks/{id}:reconcile":
                 return _task(store.reconcile(task_id, document))
             case "POST /v1/tasks:reconcile":
@@ -462,12 +462,12 @@ class _MemoryTransport:
                 raise invalid("in_sequence", "must not be given together with parent_task_id")
             tasks = in_order(self._store.tasks).get(query["in_sequence"], [])
         rows = [(task, as_json(task, Task)) for task in tasks]
-        return [shown for task, shown in rows if self._matches(task, shown, query, states)]
+        return [task_json for task, task_json in rows if self._matches(task, task_json, query, states)]
 
-    def _matches(self, task: TaskRow, shown: Json, query: Mapping[str, str], states: Sequence[str]) -> bool:
-        """Whether the task, which the API shows as `shown`, passes every filter of a query."""
+    def _matches(self, task: TaskRow, task_json: Json, query: Mapping[str, str], states: Sequence[str]) -> bool:
+        """Whether the task, which the API shows as `task_json`, passes every filter of a query."""
         for name in _EQUALITY_FILTERS:
-            if name in query and (name not in shown or query[name] != str(shown[name])):
+            if name in query and (name not in task_json or query[name] != str(task_json[name])):
                 return False
         if states and task.state not in states:
             return False
@@ -477,20 +477,20 @@ class _MemoryTransport:
         if query.get("dead") not in (None, dead):
             return False
         # Instants compare as text, and "9" sorts after all of them.
-        created_at: str = shown["created_at"]
+        created_at: str = task_json["created_at"]
         return query.get("created_from", "") <= created_at < query.get("created_to", "9")
 
     def _halted_sequences(self) -> list[Json]:
         """Return the sequences whose head has failed and blocks the rest, the earliest halt first."""
         self._store.run_maintenance()
-        found: list[Json] = []
+        sequences: list[Json] = []
         for key, (first, *rest) in in_order(self._store.tasks).items():
             if halts(first):
                 head = as_json(first, Task)
-                found.append(
+                sequences.append(
                     {"sequence_key": key, "halted_at": head["finished_at"], "waiting": len(rest), "head": head}
                 )
-        return sorted(found, key=lambda halt: halt["halted_at"])
+        return sorted(sequences, key=lambda halt: halt["halted_at"])
 
     def _stats(self, queue: QueueRow, states: list[str]) -> Json:
         self._store.run_maintenance()
@@ -550,10 +550,10 @@ def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
     """
     if "key" in query:
         check_name(query["key"], "key")
-        keys = [shown for shown in keys if shown["key"] == query["key"]]
-    left = [shown for shown in keys if shown["key"] > query.get("cursor", "")]
+        keys = [key_json for key_json in keys if key_json["key"] == query["key"]]
+    rest = [key_json for key_json in keys if key_json["key"] > query.get("cursor", "")]
     limit = int(query.get("limit", 50))
-    return {"items": left[:limit], "next_cursor": left[limit - 1]["key"] if len(left) > limit else None}
+    return {"items": rest[:limit], "next_cursor": rest[limit - 1]["key"] if len(rest) > limit else None}
 
 
 class _AsyncMemoryTransport:

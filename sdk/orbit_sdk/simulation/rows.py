@@ -23,8 +23,8 @@ def as_json(row: object, model: type[Model]) -> dict[str, Any]:
     if members.get("sensitive"):
         members["payload"] = None
     members["tags"] = list(members.get("tags") or ()) or None
-    shown = without_none({**members, "revision": str(members["revision"])})
-    return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in shown.items()}
+    non_null = without_none({**members, "revision": str(members["revision"])})
+    return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in non_null.items()}
 
 
 @dataclass

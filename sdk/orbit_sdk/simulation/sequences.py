@@ -25,10 +25,10 @@ def heads(tasks: Mapping[str, TaskRow]) -> dict[str | None, TaskRow]:
 def in_order(tasks: Mapping[str, TaskRow]) -> dict[str | None, list[TaskRow]]:
     """Return the head and the waiting tasks of each sequence, by its key."""
     placed = (task for task in tasks.values() if task.place and (task.state not in ENDS or halts(task)))
-    found: dict[str | None, list[TaskRow]] = {}
+    tasks_by_key: dict[str | None, list[TaskRow]] = {}
     for task in sorted(placed, key=lambda task: task.place):
-        found.setdefault(task.sequence_key, []).append(task)
-    return found
+        tasks_by_key.setdefault(task.sequence_key, []).append(task)
+    return tasks_by_key
 
 
 def halts(task: TaskRow) -> bool:

@@ -391,9 +391,9 @@ class Store:
         if task.open_step is not None or task.retry["mode"] != "SAFE" or task.has_reconcile:
             self.move(task, TaskState.UNKNOWN)
             return
-        stopped = task.stopped_state(self.now())
-        if stopped is not None:
-            self.move(task, stopped)
+        stopped_state = task.stopped_state(self.now())
+        if stopped_state is not None:
+            self.move(task, stopped_state)
         elif task.attempts < task.max_attempts:
             task.error = _RETRIED_LOSS
             self._retry(task, timedelta(0))
@@ -509,10 +509,10 @@ class Store:
         now = self.now()
         had_open_step = task.open_step is not None
         task.open_step = task.error = None
-        stopped = task.stopped_state(now)
+        stopped_state = task.stopped_state(now)
         stays_stopped = is_automatic or (had_open_step and task.cancel_requested)
-        if stopped is not None and stays_stopped:
-            self.move(task, stopped, "RECONCILED")
+        if stopped_state is not None and stays_stopped:
+            self.move(task, stopped_state, "RECONCILED")
             return
         task.available_at, task.cancel_requested = now, False
         task.max_attempts = task.max_attempts + 1 if had_open_step else max(task.max_attempts, task.attempts + 1)

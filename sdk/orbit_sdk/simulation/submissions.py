@@ -109,14 +109,14 @@ def integers(
     document: Mapping[str, Any], ranges: dict[str, tuple[int, int]], *, inside: str = ""
 ) -> dict[str, int | None]:
     """The members named in `ranges`, checked; None for those that are missing. `inside` is the path of `document`."""
-    found: dict[str, int | None] = dict.fromkeys(ranges)
+    checked_values: dict[str, int | None] = dict.fromkeys(ranges)
     for name in ranges.keys() & document.keys():
         low, high = ranges[name]
         value = document[name]
         if isinstance(value, bool) or not isinstance(value, Literal | int) or not low <= int(value) <= high:
             raise invalid(inside + name, f"must be {low} to {high}")
-        found[name] = int(value)
-    return found
+        checked_values[name] = int(value)
+    return checked_values
 
 
 def _tags(document: dict[str, Any]) -> tuple[str, ...]:

@@ -38,9 +38,12 @@ class UnknownTasks:
             tasks = [task for task in tasks if query["tag"] in task.tags]
         filters = {name: query[name] for name in ("incident_id", "queue_id", "handler") if name in query}
         unknown = (_document(task) for task in tasks if task.state is TaskState.UNKNOWN)
-        found = [task for task in unknown if filters.items() <= task.items()]
+        matches = [task for task in unknown if filters.items() <= task.items()]
         limit = int(query.get("limit", 50))
-        return {"items": found[:limit], "next_cursor": found[limit - 1]["task_id"] if len(found) > limit else None}
+        return {
+            "items": matches[:limit],
+            "next_cursor": matches[limit - 1]["task_id"] if len(matches) > limit else None,
+        }
 
     def reconcile(self, document: Json) -> Json:
         """Apply one decision to each listed task, and return which were resolved and which were skipped.
@@ -51,10 +54,10 @@ class UnknownTasks:
             rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
         resolved, skipped = [], []
-        for seen in document["tasks"]:
-            task_id = seen["task_id"]
+        for item in document["tasks"]:
+            task_id = item["task_id"]
             try:
-                self._resolve(self._store.task(task_id), seen["revision"], document["decision"], document["reason"])
+                self._resolve(self._store.task(task_id), item["revision"], document["decision"], document["reason"])
             except Refused as refusal:
                 skipped.append({"task_id": task_id, "code": refusal.error["code"], "message": str(refusal)})
             else:
@@ -64,8 +67,8 @@ class UnknownTasks:
     def _resolve(self, task: TaskRow, revision: str, decision: str, reason: str) -> None:
         """Reconcile one task, unless the same decision was already made at this revision. Raises Refused."""
         key = ("tasks.reconcile", f"{task.task_id} {revision}")
-        verdict = (canonical([decision, reason]), Json())  # an idempotency record with an empty receipt
-        if self._store.records.get(key) == verdict:
+        record = (canonical([decision, reason]), Json())  # an idempotency record with an empty receipt
+        if self._store.records.get(key) == record:
             return
         self._store.check_revision(task, revision)
         if decision == Decision.SUCCEEDED and task.open_step is not None:
@@ -73,7 +76,7 @@ class UnknownTasks:
         if decision == Decision.RETRY and task.open_step is None and task.cancel_requested:
             raise Refused("FAILED_PRECONDITION", "cancellation was requested for the task; resolve it individually")
         self._store.reconcile(task.task_id, {"revision": revision, "decision": decision, "reason": reason})
-        self._store.records[key] = verdict
+        self._store.records[key] = record
 
 
 def _document(task: TaskRow) -> Json:

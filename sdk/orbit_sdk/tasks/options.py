@@ -239,10 +239,10 @@ class TaskOptions:
         if self.reconcile is None:
             return None
         try:
-            found = resolve_name(self.reconcile) if isinstance(self.reconcile, str) else self.reconcile
+            candidate = resolve_name(self.reconcile) if isinstance(self.reconcile, str) else self.reconcile
         except (ImportError, AttributeError, ValueError) as error:
             raise ConfigError(f"reconcile: {self.reconcile!r} cannot be imported: {error}") from error
-        reconcile = _plain_function(found, "reconcile")
+        reconcile = _plain_function(candidate, "reconcile")
         task_arguments = task_signature(function, takes_context=takes_context)
         reconcile_signature = signature_of(reconcile)
         if not can_take_calls(task_arguments, reconcile_signature):

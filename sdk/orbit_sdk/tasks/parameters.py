@@ -246,13 +246,15 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
         reached = replace(reached, required=(), differ_from_signature=True)
 
     # The wrapper may set any keyword that its source mentions, so omitting one need not mean the function's default.
-    touched = inner.keywords if forwarding.changes_any_keyword else inner.keywords & forwarding.mentions
+    wrapper_may_set = inner.keywords if forwarding.changes_any_keyword else inner.keywords & forwarding.mentions
     has_one_known_call = forwarding.only_forwards and len(forwarding.calls) == 1
     return replace(
         reached,
-        defaults={name: value for name, value in reached.defaults.items() if name not in touched},
+        defaults={name: value for name, value in reached.defaults.items() if name not in wrapper_may_set},
         required=reached.required if has_one_known_call else (),
-        differ_from_signature=reached.differ_from_signature or bool(touched) or reached.positional != inner.positional,
+        differ_from_signature=reached.differ_from_signature
+        or bool(wrapper_may_set)
+        or reached.positional != inner.positional,
     )
 
 

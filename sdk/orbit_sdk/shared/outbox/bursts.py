@@ -62,7 +62,7 @@ class Bursts(Generic[EntryT]):
     def choose(self, batch: Sequence[EntryT]) -> Choice[EntryT]:
         """Replace the entries of each debounce group in the batch with the one that is next, if any."""
         next_entries = []
-        waiting = []
+        waiting_groups = []
         for burst in dict.fromkeys(entry.burst for entry in batch if entry.burst is not None):
             entries = self._supersede_older(burst)
             tried, untried = _pending(entries, tried=True), _pending(entries, tried=False)
@@ -70,7 +70,7 @@ class Bursts(Generic[EntryT]):
                 next_entries.append(tried[0])
                 has_other_entries = len(tried) + len(untried) > 1
                 if has_other_entries:
-                    waiting.append(burst)
+                    waiting_groups.append(burst)
             elif (newest := self._sendable_entry(entries)) is not None:
                 next_entries.append(newest)
 
@@ -81,7 +81,7 @@ class Bursts(Generic[EntryT]):
                 chosen.append(entry)
             elif entry.burst in next_by_group:  # It takes the position of the group's first entry in the batch.
                 chosen.append(next_by_group.pop(entry.burst))
-        return Choice(chosen, waiting)
+        return Choice(chosen, waiting_groups)
 
     def followers(self, choice: Choice[EntryT]) -> list[EntryT]:
         """Return the newer entries that can be sent now that the entries of `choice` have been sent.
@@ -106,16 +106,16 @@ class Bursts(Generic[EntryT]):
         if len(untried) <= 1:
             return entries
         self._supersede(untried[:-1], by=untried[-1])
-        current = self._table.burst_entries(burst, BURST_ENTRIES)  # Another relay may have tried one of them first.
+        reread = self._table.burst_entries(burst, BURST_ENTRIES)  # Another relay may have tried one of them first.
         reached_read_limit = len(untried) + len(_pending(entries, tried=True)) == BURST_ENTRIES
         # The second read may show entries that the first did not. If the first read was cut off at its limit, those
         # may be a backlog that is still to be superseded, so they count.
         if reached_read_limit:
-            return current
+            return reread
         # Otherwise they have only just arrived, and are left for the next batch. If they counted, a group with a steady
         # stream of calls would never have exactly one untried entry, and so would never be sent.
-        arrived = {entry.id for entry in _pending(current, tried=False) if entry.id > untried[-1].id}
-        return [entry for entry in current if entry.id not in arrived]
+        new_ids = {entry.id for entry in _pending(reread, tried=False) if entry.id > untried[-1].id}
+        return [entry for entry in reread if entry.id not in new_ids]
 
     def _sendable_entry(self, entries: Sequence[BurstEntry]) -> BurstEntry | None:
         """Return a group's only untried entry, if it can be sent now. Otherwise it may be postponed or superseded."""
@@ -149,8 +149,8 @@ class Bursts(Generic[EntryT]):
         # Return the entries with their counts from before the mark. If sending fails, the relay stores the count plus
         # one. With the mark included, a first failure would be stored as two attempts.
         attempts = {entry.id: entry.attempts for entry in entries}
-        marked = self._table.still_pending(list(attempts))
-        return {entry.burst: entry._replace(attempts=attempts[entry.id]) for entry in marked}
+        pending_entries = self._table.still_pending(list(attempts))
+        return {entry.burst: entry._replace(attempts=attempts[entry.id]) for entry in pending_entries}
 
     def _supersede(self, entries: Sequence[BurstEntry], *, by: BurstEntry) -> None:
         changes: dict[str, object] = {**superseded_columns(by.key_digest), "updated_at": self._table.timestamp()}

@@ -50,15 +50,15 @@ class CancelWaits(Generic[EntryT]):
         # `burst` identifies an entry's debounce group, and is None without a debounce.
         unique_or_debounced = [entry.id for entry in batch if entry.burst is not None or _UNIQUE in entry.request]
         # By the ID of each entry that must wait: whether one of its cancels is itself postponed.
-        waiting = dict(self._table.behind_cancels(unique_or_debounced)) if unique_or_debounced else {}
+        cancel_postponed_by_id = dict(self._table.behind_cancels(unique_or_debounced)) if unique_or_debounced else {}
         to_postpone = []
-        for entry_id, cancel_is_postponed in waiting.items():
+        for entry_id, cancel_is_postponed in cancel_postponed_by_id.items():
             if cancel_is_postponed or self.must_hold(entry_id):
                 to_postpone.append(entry_id)
         if to_postpone:
             later = self._table.timestamp(seconds=HOLD_SECONDS)
             self._table.update_pending({entry_id: {"next_attempt_at": later} for entry_id in to_postpone})
-        return [entry for entry in batch if entry.id not in waiting]
+        return [entry for entry in batch if entry.id not in cancel_postponed_by_id]
 
 
 def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:

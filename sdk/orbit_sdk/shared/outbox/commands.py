@@ -111,8 +111,8 @@ class Delivery(ABC, Generic[TaskT]):
         If the task's entry was canceled unsent, this submits the placeholder and records the outcome in the entry.
         """
         # MySQL reserves the word `key`, except in a qualified name.
-        entry = f"SELECT e.key, request, task_id, error_code, error_message FROM {ENTRY_TABLE} e WHERE id = %s"
-        rows = self._database.execute(entry, command.entry_id) if command.entry_id else []
+        statement = f"SELECT e.key, request, task_id, error_code, error_message FROM {ENTRY_TABLE} e WHERE id = %s"
+        rows = self._database.execute(statement, command.entry_id) if command.entry_id else []
         if not rows:
             return self._find_task(command.reference)
         ((key, request, sent_as, error_code, error_message),) = rows  # `sent_as` is the task's ID, or empty if unsent.
@@ -189,12 +189,12 @@ def record_delivery(database: Database, command_id: int) -> None:
 
 def record_refusal(database: Database, command_id: int, code: str, message: str) -> None:
     """Mark a command as refused for good. Its `next_attempt_at` then records when that happened."""
-    refused = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
+    assignments = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
     values = (code, message, database.timestamp(), command_id)
-    with_storable_text(database.execute, f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", *values)
+    with_storable_text(database.execute, f"UPDATE {COMMAND_TABLE} SET {assignments} WHERE id = %s", *values)
 
 
 def prune_refused(database: Database, destination: str, before: Timestamp) -> None:
     """Delete the commands that were refused before a moment."""
-    expired = "state = 'REFUSED' AND destination = %s AND next_attempt_at < %s"
-    database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE {expired}", destination, before)
+    condition = "state = 'REFUSED' AND destination = %s AND next_attempt_at < %s"
+    database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE {condition}", destination, before)

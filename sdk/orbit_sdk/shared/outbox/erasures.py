@@ -39,8 +39,8 @@ class _Erasure(NamedTuple):
 
 def erase_due(database: Database, destination: str, has_ended: Callable[[str], bool]) -> bool:
     """Check some of the due erasures, and return whether there may be more. `has_ended` takes a task's ID."""
-    due = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
-    rows = database.execute(due, destination, database.timestamp())
+    query = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
+    rows = database.execute(query, destination, database.timestamp())
     for erasure in map(_Erasure._make, rows):
         if erasure.action != ACTION:  # Changes of schedules wait in the same table, also as DEFERRED.
             continue
@@ -48,15 +48,15 @@ def erase_due(database: Database, destination: str, has_ended: Callable[[str], b
             database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure.id)
         else:
             waited = erasure.next_attempt_at - erasure.created_at
-            later = database.timestamp(seconds=seconds_to_next_check(waited))
-            database.execute(f"UPDATE {_COMMANDS} SET next_attempt_at = %s WHERE id = %s", later, erasure.id)
+            next_check_at = database.timestamp(seconds=seconds_to_next_check(waited))
+            database.execute(f"UPDATE {_COMMANDS} SET next_attempt_at = %s WHERE id = %s", next_check_at, erasure.id)
     return len(rows) == ERASURES_PER_ROUND
 
 
 def erase_ended(database: Database, destination: str, has_ended: Callable[[str], bool]) -> None:
     """Check every erasure once, whether or not it is due."""
-    waiting = f"SELECT id, entry_id FROM {_COMMANDS} WHERE state = '{STATE}' AND destination = %s AND action = %s"
-    for erasure_id, entry_id in database.execute(waiting, destination, ACTION):
+    statement = f"SELECT id, entry_id FROM {_COMMANDS} WHERE state = '{STATE}' AND destination = %s AND action = %s"
+    for erasure_id, entry_id in database.execute(statement, destination, ACTION):
         if _erase_entry(database, entry_id, has_ended):
             database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure_id)
 

@@ -43,8 +43,8 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
     """Claim some of the due changes, each when the caller asks for it."""
     # The rows that schedule the erasure of sensitive arguments are DEFERRED too. So `DUE_ERASURES`, despite its name,
     # finds both kinds of due rows, and the loop skips the erasures.
-    due = f"SELECT id, action, reference {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
-    for change_id, action, reference in sorted(database.execute(due, destination, database.timestamp())):
+    due_query = f"SELECT id, action, reference {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
+    for change_id, action, reference in sorted(database.execute(due_query, destination, database.timestamp())):
         if action != ACTION:
             continue
         if _has_earlier_change(database, destination, reference, change_id):
@@ -53,8 +53,8 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
             continue
         claim = secrets.token_hex(16)  # Reading it back shows whether this relay's update has won.
         _postpone(database, change_id, CLAIM_SECONDS, claim=claim)
-        claimed = f"SELECT name, payload FROM {COMMAND_TABLE} WHERE id = %s AND error_code = %s"
-        for name, payload in database.execute(claimed, change_id, claim):
+        claimed_query = f"SELECT name, payload FROM {COMMAND_TABLE} WHERE id = %s AND error_code = %s"
+        for name, payload in database.execute(claimed_query, change_id, claim):
             members = json.loads(payload)
             unknown = members.keys() - _MEMBERS
             if unknown:

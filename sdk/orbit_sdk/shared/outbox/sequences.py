@@ -160,23 +160,23 @@ class Sequences(Generic[EntryT]):
 
         `counts` says how many of each sequence are wanted. A list can be longer, or shorter if the sequence has fewer.
         """
-        found: dict[str, list[_Place]] = {}
+        oldest: dict[str, list[_Place]] = {}
         limits = counts
         while limits:
-            listed = self._first_ids(limits)
-            places = self._read_unsent([entry_id for ids in listed.values() for entry_id in ids])
+            ids_by_digest = self._first_ids(limits)
+            places = self._read_unsent([entry_id for ids in ids_by_digest.values() for entry_id in ids])
             for digest in limits:
-                unsent = [places[entry_id] for entry_id in listed[digest] if entry_id in places]
-                found[digest] = [place for place in unsent if place.is_occupied]
+                unsent = [places[entry_id] for entry_id in ids_by_digest[digest] if entry_id in places]
+                oldest[digest] = [place for place in unsent if place.is_occupied]
             # Some places belong to entries that were sent or refused. If too few others remain, and the sequence may
             # have more, read four times as many. That read begins at the start again, because a transaction may have
             # committed lower IDs meanwhile.
             limits = {
                 digest: limit * 4
                 for digest, limit in limits.items()
-                if len(listed[digest]) == limit and len(found[digest]) < counts[digest]
+                if len(ids_by_digest[digest]) == limit and len(oldest[digest]) < counts[digest]
             }
-        return found
+        return oldest
 
     def _first_ids(self, limits: Mapping[str, int]) -> defaultdict[str, list[int]]:
         """Read the IDs of each sequence's first places. `limits` says how many, and both are by digest."""
@@ -185,10 +185,10 @@ class Sequences(Generic[EntryT]):
             f"SELECT * FROM ({source} ORDER BY id LIMIT {limit:d}) part{number}"
             for number, limit in enumerate(limits.values())
         )
-        listed = defaultdict(list)
+        ids_by_digest = defaultdict(list)
         for entry_id, digest in sorted(self._rows(statement, limits)):
-            listed[digest].append(entry_id)
-        return listed
+            ids_by_digest[digest].append(entry_id)
+        return ids_by_digest
 
     def _read_unsent(self, ids: Sequence[int]) -> dict[int, _Place]:
         """Read the unsent entries among these, by ID.
@@ -198,23 +198,23 @@ class Sequences(Generic[EntryT]):
         if not ids:
             return {}
         # An entry's reference, by which commands name it, is the first 32 digits of its key's digest.
-        cancels = (
+        is_cancel_due = (
             f"SELECT MIN(c.next_attempt_at) <= %s FROM {COMMAND_TABLE} c"
             f" WHERE c.reference = SUBSTR({ENTRY_TABLE}.key_digest, 1, 32) AND c.state = 'PENDING'"
         )
         statement = (
             f"SELECT id, state, fairness_hash >> {KEY_BITS}, next_attempt_at, next_attempt_at <= %s, created_at > %s,"
-            f" CASE WHEN error_code = 'CANCELING' THEN ({cancels}) END, {ENTRY_AWAITS_UPGRADE}"
+            f" CASE WHEN error_code = 'CANCELING' THEN ({is_cancel_due}) END, {ENTRY_AWAITS_UPGRADE}"
             f" FROM {by_index(self._connection(), 'PRIMARY')} WHERE id IN ({id_list(ids)})"
         )
         # The columns are the fields of `_Place`, in order. All three parameters are the current time.
         places = map(_Place._make, self._rows(statement, [self._table.timestamp()] * 3))
         unsent = {place.id: place for place in places if place.state != "SENT"}
         self._remove([entry_id for entry_id in ids if entry_id not in unsent])
-        refused = [place.id for place in unsent.values() if place.awaits_upgrade]
-        if refused:
-            reopen_entries(self._connection(), refused)
-            unsent |= {entry_id: unsent[entry_id]._replace(state="PENDING") for entry_id in refused}
+        ids_to_reopen = [place.id for place in unsent.values() if place.awaits_upgrade]
+        if ids_to_reopen:
+            reopen_entries(self._connection(), ids_to_reopen)
+            unsent |= {entry_id: unsent[entry_id]._replace(state="PENDING") for entry_id in ids_to_reopen}
         return unsent
 
     def _remove(self, ids: Sequence[int]) -> None:

@@ -61,8 +61,8 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
     table = by_index(database, "PRIMARY", name)
     if database.vendor == "mysql":
         # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
-        listed = " UNION ALL ".join(f"SELECT {entry_id:d} AS listed_id" for entry_id in sorted(ids))
-        statement = f"DELETE {name} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id"
+        id_rows = " UNION ALL ".join(f"SELECT {entry_id:d} AS listed_id" for entry_id in sorted(ids))
+        statement = f"DELETE {name} FROM ({id_rows}) listed STRAIGHT_JOIN {table} ON id = listed_id"
     else:
         statement = f"DELETE FROM {table} WHERE id IN ({id_list(ids)})"
     with database.cursor() as cursor:
@@ -80,12 +80,12 @@ def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
     with database.cursor() as cursor:
         for member, table, column in (("tags", TAG_TABLE, "entry_id"), ("sequence_key", PLACE_TABLE, "id")):
             cursor.execute(f"{requests} AND request LIKE %s", [f'%"{member}"%'])
-            indexed = [entry_id for entry_id, request in cursor.fetchall() if member_of(request, member)]
-            if indexed and table in database.introspection.table_names(cursor):
-                cursor.execute(f"SELECT id FROM {table} WHERE {column} IN ({id_list(indexed)})")
-                ids = [row_id for (row_id,) in cursor.fetchall()]
-                if ids:
-                    delete(database, ids, table)
+            ids_with_member = [entry_id for entry_id, request in cursor.fetchall() if member_of(request, member)]
+            if ids_with_member and table in database.introspection.table_names(cursor):
+                cursor.execute(f"SELECT id FROM {table} WHERE {column} IN ({id_list(ids_with_member)})")
+                row_ids = [row_id for (row_id,) in cursor.fetchall()]
+                if row_ids:
+                    delete(database, row_ids, table)
 
 
 def member_of(request: str, name: str) -> object:
@@ -150,14 +150,14 @@ def _update_without_message(database: Any, changes: Mapping[int, Changes], guard
     MariaDB needs a temporary table on disk for a join that sets a TEXT column, such as `error_message`. So this updates
     the entries whose message is already empty, and leaves that column out.
     """
-    is_sent = all(change.get("state") == "SENT" for change in changes.values())
-    if database.vendor != "mysql" or len(changes) <= 1 or not is_sent:
+    all_are_sent = all(change.get("state") == "SENT" for change in changes.values())
+    if database.vendor != "mysql" or len(changes) <= 1 or not all_are_sent:
         return 0
-    rest = {
+    without_message = {
         entry_id: {column: value for column, value in change.items() if column != "error_message"}
         for entry_id, change in changes.items()
     }
-    return _update(database, rest, f"{guard} AND error_message = ''")
+    return _update(database, without_message, f"{guard} AND error_message = ''")
 
 
 def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
@@ -168,10 +168,10 @@ def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
     if database.vendor == "postgresql":
         # IS TRUE hides the condition from the planner, which would look for the IDs among all pending entries.
         guard = f"({guard}) IS TRUE"
-    wanted = f"id IN ({id_list(changes)}) AND {guard}"
-    unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {wanted} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
+    condition = f"id IN ({id_list(changes)}) AND {guard}"
+    unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {condition} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
     if len(changes) == 1 or not database.features.has_select_for_update_skip_locked:
-        statement = f"UPDATE {table} SET {assignments} WHERE {wanted}"
+        statement = f"UPDATE {table} SET {assignments} WHERE {condition}"
     elif database.vendor == "mysql":
         statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
     else:

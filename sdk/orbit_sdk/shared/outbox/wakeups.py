@@ -92,12 +92,12 @@ def _bind(address: bytes) -> socket.socket | None:
     """Return a socket with this name, or None if the name is taken or the system does not allow such sockets."""
     if not IS_SUPPORTED:
         return None
-    bound = None
+    receiver = None
     try:
-        bound = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        bound.bind(address)
+        receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        receiver.bind(address)
     except OSError:
-        if bound is not None:
-            bound.close()
+        if receiver is not None:
+            receiver.close()
         return None
-    return bound
+    return receiver

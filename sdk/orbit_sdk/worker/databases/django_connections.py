@@ -64,9 +64,9 @@ def borrowed_connections() -> Iterator[None]:
         yield
         return
     _watch_new_connections()
-    known = connections.all(initialized_only=True)
-    depths = {connection.alias: len(open_blocks(connection)) for connection in known}
-    in_transaction = {connection.alias for connection in known if _is_in_transaction(connection)}
+    callers_connections = connections.all(initialized_only=True)
+    depths = {connection.alias: len(open_blocks(connection)) for connection in callers_connections}
+    in_transaction = {connection.alias for connection in callers_connections if _is_in_transaction(connection)}
     reset_token = _borrowed.set(depths)
     try:
         yield

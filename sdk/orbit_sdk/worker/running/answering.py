@@ -42,10 +42,10 @@ def _find_answer(
     context = Context(attempt_id=inquiry.attempt_id, fencing_token=inquiry.fencing_token, task=task)
     try:
         function = _bound_function(inquiry, handler, context)
-        found = function()
-        if inspect.isawaitable(found):
-            found = wait(found, task)
-        return _answer_of(checked_answer(found, function), is_step=inquiry.call is not None)
+        return_value = function()
+        if inspect.isawaitable(return_value):
+            return_value = wait(return_value, task)
+        return _answer_of(checked_answer(return_value, function), is_step=inquiry.call is not None)
     except InvalidAnswer as error:  # Its traceback has none of the user's code.
         context.log.warning("%s stays UNKNOWN: %s", task.handler, error)
         return Answer(Finding.UNDECIDED, error=report_of_exception(error, asked_to_stop=False, with_traceback=False))
@@ -58,11 +58,11 @@ def _find_answer(
         return Answer(finding, error=report)
 
 
-def wait_in_lasting_loop(found: Awaitable[object], task: OfferedTask) -> object:
-    """Await `found` in the event loop of async Django tasks. The async ORM uses this thread's connections."""
+def wait_in_lasting_loop(awaitable: Awaitable[object], task: OfferedTask) -> object:
+    """Await `awaitable` in the event loop of async Django tasks. The async ORM uses this thread's connections."""
 
     async def call() -> object:
-        return await found
+        return await awaitable
 
     if is_in_a_django_project():
         return lasting_loop.run_with_django(call, task)
@@ -83,14 +83,14 @@ def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context)
     return partial(reconciler.function, context, payload)
 
 
-def _answer_of(found: Done | NotDone | None, *, is_step: bool) -> Answer:
+def _answer_of(return_value: Done | NotDone | None, *, is_step: bool) -> Answer:
     """Convert the return value of a reconcile function. A result that cannot be stored leaves the task undecided."""
-    if found is None:
+    if return_value is None:
         return Answer(Finding.UNDECIDED)
-    if isinstance(found, NotDone):
+    if isinstance(return_value, NotDone):
         return Answer(Finding.NOT_DONE)
     # A step's result must have the JSON form in which the step itself would have recorded it.
-    result = marked(recorded_form(found.result)) if is_step else found.result
+    result = marked(recorded_form(return_value.result)) if is_step else return_value.result
     report = report_of_result(result)
     if report.outcome != "SUCCEEDED":  # The work is done, so the task must not fail.
         return Answer(Finding.UNDECIDED, error=report)

@@ -92,15 +92,15 @@ class InquiryThreads:
                 # The answer is sent before the block ends, because closing a connection can block.
                 self._loop.call_soon_threadsafe(self._end, inquiry, answer)
 
-    def _wait_in_coroutine_loop(self, inquiry: Inquiry, found: Awaitable[object], task: OfferedTask) -> object:
-        """Await `found` in the event loop of coroutine handlers, and block until it has ended."""
+    def _wait_in_coroutine_loop(self, inquiry: Inquiry, awaitable: Awaitable[object], _task: OfferedTask) -> object:
+        """Await `awaitable` in the event loop of coroutine handlers, and block until it has ended."""
         outcome: Future[object] = Future()
 
         async def call() -> None:
             # The function's `sync_to_async` calls get a thread, and so database connections, of their own.
             async with self._database_threads.own_thread():
                 try:
-                    outcome.set_result(await found)
+                    outcome.set_result(await awaitable)
                 except BaseException as error:
                     outcome.set_exception(error)
 

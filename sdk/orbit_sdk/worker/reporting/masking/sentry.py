@@ -53,9 +53,9 @@ def _wrap(*names: str) -> None:
         return
     options = client.options
     for name in names:
-        own = configured_hook(options, name)
-        if not isinstance(own, _Hook):
-            options[name] = _Hook(own, options, is_for_errors=name == "before_send")
+        current_hook = configured_hook(options, name)
+        if not isinstance(current_hook, _Hook):
+            options[name] = _Hook(current_hook, options, is_for_errors=name == "before_send")
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class _Hook:
     options: Mapping[str, Any] = field(repr=False, compare=False)
     is_for_errors: bool  # It replaces `before_send`, the hook for error events.
 
-    def __call__(self, given: Item, hint: Item) -> Item | None:
+    def __call__(self, original_item: Item, hint: Item) -> Item | None:
         """Return the masked item, or None to make Sentry drop it. The `hint` has the item's exception, if any."""
         error = hint["exc_info"][1] if hint and hint.get("exc_info") else None
         # A masked log record carries only a copy of its exception (`exceptions.py`). The program's hook and Sentry's
@@ -80,7 +80,7 @@ class _Hook:
             hint["exc_info"] = exc_info_of(error)  # Sentry passes the same hint to `error_sampler` afterwards.
             if self.is_for_errors and self._is_ignored(error):
                 return None
-        item = given if self.own is None else self.own(given, hint)
+        item = original_item if self.own is None else self.own(original_item, hint)
         if item is None:
             return None
         mask = mask_for(error)  # None unless a sensitive task is running, or has raised this exception.

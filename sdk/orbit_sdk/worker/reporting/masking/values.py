@@ -51,9 +51,9 @@ class Mask:
                 text = re.sub(rf"(?<![0-9A-Za-z]){re.escape(form)}(?![0-9A-Za-z])", MASK, text)
         return _CUT_TOKEN.sub(self._masked_part, text) if "..." in text else text
 
-    def _masked_part(self, found: re.Match[str]) -> str:
+    def _masked_part(self, token: re.Match[str]) -> str:
         """Mask a token that was cut short, if it is part of an argument."""
-        return MASK if any(found[0] in form for form in self._forms) else found[0]
+        return MASK if any(token[0] in form for form in self._forms) else token[0]
 
     def in_data(self, value: object, within: tuple[int, ...] = ()) -> object:
         """Return a copy of nested data. Each key or value that shows an argument is replaced by its masked text.

@@ -103,17 +103,17 @@ def _is_subreaper() -> bool:
     return bool(flag.value)
 
 
-def _collect(children: Path, own: OwnChildren, ended: threading.Event) -> None:
+def _collect(children_file: Path, own: OwnChildren, ended: threading.Event) -> None:
     zombies: set[int] = set()
     while not ended.wait(POLL_SECONDS):
         try:
-            pids = children.read_text().split()
+            pids = children_file.read_text().split()
         except OSError:  # Tasks have used up the file descriptors for now.
             continue
-        earlier = zombies
+        previous_zombies = zombies
         zombies = {pid for pid in map(int, pids) if _is_zombie(pid)}
         # Only zombies that were seen twice are collected, so that other code has had time to wait for them first.
-        for pid in (earlier & zombies) - own.pids():
+        for pid in (previous_zombies & zombies) - own.pids():
             with suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)
 

@@ -42,7 +42,7 @@ _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0))
 
 
 class Wanted(NamedTuple):
-    """The tasks with a tag in one namespace. An empty collection matches everything."""
+    """A search for the tasks with a tag in one namespace. Empty `states` or `handler_refs` mean any."""
 
     namespace: Query  # an SQL expression for the namespace's ID
     tag: str
@@ -90,7 +90,7 @@ class TagIndex:
         """Return the seeks of the tag's rows with this `final_state`: one for each wanted handler, or one for all."""
         in_state = f" AND g.final_state = '{state}'"
         can_seek_each_handler = 0 < len(wanted.handler_refs) <= HANDLERS_MAX
-        if not can_seek_each_handler:
+        if not can_seek_each_handler:  # Any handler is wanted, or there are too many for a seek each.
             return [self._seek(wanted, "tag_by_state", in_state)]
         handler_refs = sorted({UNKNOWN_HANDLER, *wanted.handler_refs})
         return [self._seek(wanted, "tag_by_handler", f"{in_state} AND g.handler_ref = {ref:d}") for ref in handler_refs]
@@ -105,14 +105,15 @@ class TagIndex:
         """
         states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
         # This finds a row only if the tag has more than FEW_TAGGED_MAX unfinished tasks.
-        unfinished, values = ids_query(self._in_final_state(wanted, NOT_ENDED), [], "ASC", 1, offset=FEW_TAGGED_MAX)
+        seeks = self._in_final_state(wanted, NOT_ENDED)
+        unfinished, values = ids_query(seeks, conditions=[], direction="ASC", limit=1, offset=FEW_TAGGED_MAX)
         has_many_unfinished = bool(self._column(unfinished, values))
         if not has_many_unfinished:
             return None
         namespace, values = wanted.namespace
         queues = f"SELECT queue_id FROM {self.table_prefix}orbit_queue WHERE namespace_id = {namespace}"
         queue_ids = self._column(queues, values)
-        # In this query alone, `g` is a task.
+        # `_table` calls every table `g`, so in this query alone `g` is a task.
         tasks = f"{self._table('orbit_task', 'task_to_claim')} g.queue_id IN ({_placeholders(queue_ids)})"
         sql = f"SELECT g.task_id FROM {tasks} AND g.state IN ({states}) LIMIT {FEW_IN_STATE_MAX + 1}"
         task_ids = self._column(sql, queue_ids)

@@ -20,7 +20,10 @@ RETRANSMISSIONS_MAX = 7
 
 @dataclass(eq=False, slots=True)
 class Request:
-    """A call of the driver. Without a time limit, it is cut only if the server's machine acknowledges nothing."""
+    """A call of the driver. It is cut after `seconds_max`.
+
+    If that is None, the call may take any time, and is cut only if the database's machine stops acknowledging packets.
+    """
 
     # The file descriptor of the connection's socket, or a function that returns it, which is called in the watchdog's
     # thread. With None, the request is not watched.

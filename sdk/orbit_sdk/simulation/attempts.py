@@ -91,7 +91,7 @@ class LocalAttempt:
 
     async def _run_coroutine(self) -> Report:
         if self.context.cancelled and (task := asyncio.current_task()) is not None:
-            task.cancel()
+            task.cancel()  # A test has asked the attempt to stop in advance. A worker would cancel the coroutine too.
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None) -> Future[None]:
@@ -125,7 +125,8 @@ def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
     while first.replayed_from is not None:
         first = store.tasks[first.replayed_from]
     offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-    # An origin, `<digest>:<seconds>`, identifies a task's work across replays. A server derives the digest from the
-    # idempotency key, because a restore can give a task a new ID. There are no restores here, so the ID is enough.
+    # An *origin* is the same for a task and all its replays, so that they find the same completion records. Its form is
+    # `<digest>:<seconds>`. A server derives the digest from the idempotency key, because a restore from a backup can
+    # give a task a new ID. There are no restores here, so the first task's ID serves as the digest.
     origin = f"{first.task_id}:0"
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

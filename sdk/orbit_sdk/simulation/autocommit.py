@@ -1,7 +1,8 @@
 """Imitates a worker's autocommit inside the transaction of a Django TestCase.
 
 A database error then undoes only its own statement or atomic block. The task can catch it, the task's earlier writes
-remain, and the test can go on. `assertNumQueries` does not count the savepoints that this takes.
+remain, and the test can go on. For that, the task's outermost atomic blocks always get a savepoint. On PostgreSQL, so
+does each statement outside them. `assertNumQueries` does not count those savepoints.
 """
 
 import secrets
@@ -65,11 +66,13 @@ class _Savepoints(list[str | None]):
         super().append(name)
 
     def execute(self, execute: Callable[..., object], sql: object, *arguments: object) -> object:
-        """Run a statement. Outside the task's atomic blocks, a failure undoes only that statement."""
-        if len(self) > self._test_depth:
+        """Run a statement, as Django's execute wrapper. Outside the task's atomic blocks, a failure undoes only it."""
+        is_in_block_of_task = len(self) > self._test_depth
+        if is_in_block_of_task:
             return execute(sql, *arguments)
         self.forget_error()
-        # The other engines undo only the failed statement anyway.
+        # Only PostgreSQL needs a savepoint: the other engines undo just the failed statement anyway. A statement that
+        # itself manages savepoints gets none, because releasing ours would also release the one that it has created.
         if self._connection.vendor != "postgresql" or str(sql).lstrip().upper().startswith(_SAVEPOINT_STATEMENTS):
             return execute(sql, *arguments)
         name = self._create()

@@ -64,6 +64,7 @@ def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping
         for (_operation, key), (_digest, receipt) in store.records.items()
         if _is_caused_by_cancel(store, key, filters)
     }
+    # A child is judged by its parent's ID, and any other task by its own.
     return [task for task in tasks if (task.parent_task_id or task.task_id) not in follow_up_ids]
 
 
@@ -131,7 +132,8 @@ def _standing_cancel(
 def _matches(task: TaskRow, filters: Mapping[str, Any]) -> bool:
     values = {**task.document, "priority": task.priority}
     compared = filters.keys() & {"queue_id", "handler", "priority", "resource_key", "fairness_key"}
-    return filters.get("tag") in (None, *task.tags) and all(filters[name] == values.get(name) for name in compared)
+    matches_tag = filters.get("tag") in (None, *task.tags)  # None means that there is no such filter.
+    return matches_tag and all(filters[name] == values.get(name) for name in compared)
 
 
 def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> bool:

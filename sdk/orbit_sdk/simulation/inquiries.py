@@ -27,7 +27,7 @@ from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 RETRIES_MAX = 3  # how often NOT_DONE may lead to a retry of one task or step
 ASKING_TIME = timedelta(days=1)  # for how long an undecided task is asked about, beyond its `after_ms`
 
-# An UNKNOWN task's id and revision. If a task runs again and becomes UNKNOWN again, that is a new doubt.
+# One stay of a task in the state UNKNOWN: its ID and revision. If it runs and becomes UNKNOWN again, that is a new one.
 Doubt = tuple[str, int]
 
 
@@ -41,7 +41,10 @@ class LocalInquiries:
         self._given_up: set[Doubt] = set()  # These are left to an operator, and not asked about again.
 
     def ask(self, handlers: Handlers, asked: set[Doubt]) -> bool:
-        """Ask about each UNKNOWN task that is not in `asked`, and add it. Return whether any was decided."""
+        """Call the reconcile function of each UNKNOWN task, and return whether any task was decided.
+
+        `run_pending` calls this repeatedly with one set, `asked`. Tasks in the set are skipped, and others are added.
+        """
         with self._store.lock:
             unknown = [task for task in self._store.tasks.values() if task.state is TaskState.UNKNOWN]
         for task in unknown:
@@ -78,7 +81,7 @@ class LocalInquiries:
                 return
             if answer.finding is not Finding.NOT_DONE:
                 self._apply_answer(task, answer)
-            elif kind == "ATOMIC":
+            elif kind == "ATOMIC":  # A missing completion record is proof at once, so `after_ms` does not apply.
                 self._retry_by_policy(task)
             elif waited >= timedelta(milliseconds=after_ms):
                 self._retry(task)

@@ -1,4 +1,4 @@
-"""Builds the row of a new task for `Store`, and finds the keys by which a submission meets earlier tasks.
+"""Builds the row of a new task for `Store`, and finds a submission's debounce group and unique key.
 
 A *document* is a request as the client sent it. A *submission* is that document after `read_submission` has checked it
 and filled in the defaults.
@@ -113,7 +113,8 @@ def resubmission_of(source: TaskRow) -> dict[str, Any]:
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
     if source.retry["mode"] != "NEVER":
-        # Each wait of the original has raised its `max_attempts` by one, which the replay must not inherit.
+        # A sleep or snooze ends an attempt, and raises `max_attempts` by one so that it costs no retry. The replay must
+        # not inherit those extra attempts.
         document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
     inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
     return {**document, **without_none(inherited), "replayed_from": source.task_id}

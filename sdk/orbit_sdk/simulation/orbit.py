@@ -1,7 +1,7 @@
 """An in-memory Orbit: the real client, with a transport backed by a `Store`.
 
 It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
-can only be set and deleted by name, and operations are not supported. Call `run_pending` to run tasks.
+(schedules) can only be set and deleted by name. Operation intents are not supported. Call `run_pending` to run tasks.
 
 `SimulatedOrbit` is the client, with additional methods that inject faults, skip time and run tasks. It sends its
 requests to `_MemoryTransport`, which plays the server's views. The transport decodes the body, called the *document*,
@@ -449,7 +449,10 @@ class _MemoryTransport:
         return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
 
     def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
-        """Return the matching tasks as the API shows them: newest first, or with `in_sequence` in that order."""
+        """Return the matching tasks as the API shows them. Empty `states` match any state.
+
+        The newest comes first. With the filter `in_sequence`, they come in the order of that sequence instead.
+        """
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
             check_name(query.get(name, "-"), name)  # "-" is a valid name that stands in for a missing filter.
@@ -473,7 +476,7 @@ class _MemoryTransport:
             return False
         if query.get("tag") not in (None, *task.tags):
             return False
-        dead = "true" if self._store.is_dead(task) else "false"
+        dead = "true" if self._store.is_dead(task) else "false"  # whether it is a dead letter
         if query.get("dead") not in (None, dead):
             return False
         # Instants compare as text, and "9" sorts after all of them.
@@ -520,6 +523,7 @@ def _queue(queue: QueueRow) -> Json:
 
 
 def _steps(task: TaskRow) -> Json:
+    """Return a task's steps as the API lists them. A sensitive task's results are shown as null."""
     results = dict.fromkeys(task.steps) if task.sensitive else task.steps
     steps = [{"name": name, "state": "DONE", "result": result} for name, result in results.items()]
     if task.open_step is not None:

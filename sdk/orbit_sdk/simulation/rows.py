@@ -22,7 +22,7 @@ def as_json(row: object, model: type[Model]) -> dict[str, Any]:
     members = {name: getattr(row, name, submitted.get(name)) for name in names}
     if members.get("sensitive"):
         members["payload"] = None
-    members["tags"] = list(members.get("tags") or ()) or None
+    members["tags"] = list(members.get("tags") or ()) or None  # The API leaves out an empty list.
     non_null = without_none({**members, "revision": str(members["revision"])})
     return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in non_null.items()}
 
@@ -88,7 +88,7 @@ class TaskRow:
     revision: int = 1
     attempts: int = 0
     losses: int = 0  # attempts whose worker was lost, since its last wait
-    waits: int = 0  # The attempts that ended in a wait. Each has added one to `max_attempts`.
+    waits: int = 0  # The attempts that ended in a wait, such as a sleep. Each has added one to `max_attempts`.
     finished_at: datetime | None = None
     result: Any = None
     error: dict[str, Any] | None = None
@@ -100,19 +100,21 @@ class TaskRow:
     dismissed: bool = False  # An operator has removed it from the dead letters.
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()
-    erased_at: datetime | None = None
+    erased_at: datetime | None = None  # when its sensitive payload was erased
     reconciled_at: datetime | None = None  # if a reconciliation ended it
-    is_watched: bool = False  # Workers watched its handler's failures when it ended. None has confirmed that end yet.
+    # A worker *watches* the handlers that have `on_failure`, and *confirms* each failure once it has handled it. This
+    # is true if the task's handler was watched when the task ended, until a worker confirms that end.
+    is_watched: bool = False
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None  # a step that has begun, and whose end is not recorded
-    step_reconcile: str | None = None  # what the open step declared, as JSON text
+    step_reconcile: str | None = None  # JSON that names the open step's reconcile function and its arguments
     has_reconcile: bool = False  # The handler of the latest attempt has a reconcile function.
     is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
     progress: dict[str, Any] | None = None
     wait: dict[str, Any] | None = None  # what a suspended task waits for: a time, signals or children
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
     sequence_key: str | None = None
-    sequence_on_failure: str | None = None  # None stands for "halt".
+    sequence_on_failure: str | None = None  # "continue", or None if its failure halts the sequence
     place: int = 0  # its rank in its sequence, the lowest first; 0 if it is in none
     # While it waits behind the head of its sequence, its own start time is kept here. Otherwise this is None.
     due_at_turn: datetime | None = None

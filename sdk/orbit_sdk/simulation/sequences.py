@@ -39,7 +39,7 @@ def halts(task: TaskRow) -> bool:
 
 
 def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
-    """Give a start time to each task that has become the head of its sequence."""
+    """Give each task that has become the head of its sequence its own start time back, or `now` if that has passed."""
     for head in heads(tasks).values():
         if head.due_at_turn is not None:
             head.available_at, head.due_at_turn = max(now, head.due_at_turn), None
@@ -57,7 +57,7 @@ def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, q
     while ancestor is not None and (ancestor.state not in ENDS or ancestor.state is TaskState.FAILED):
         keys.add(ancestor.sequence_key)
         ancestor = tasks.get(ancestor.parent_task_id or "")
-    if not keys - {None}:
+    if not keys - {None}:  # No ancestor is in a sequence.
         return 0
     waiting = (task for task in tasks.values() if task.due_at_turn is not None and task.state not in ENDS)
     return sum(task.queue_id == queue_id and task.sequence_key in keys for task in waiting)

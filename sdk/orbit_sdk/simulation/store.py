@@ -36,7 +36,7 @@ NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and th
 _KEY_REUSED = "the idempotency key was already used with different content"
 _RETRIED_LOSS = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
 _NEVER = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a task that waits for something other than a time
-_IMMEDIATE_SNOOZES_MAX = 5  # Later ones are throttled, as on the server, so that `run_pending` returns.
+_IMMEDIATE_SNOOZES_MAX = 5  # Later ones last at least 100 ms, so that `run_pending` returns.
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
@@ -174,7 +174,8 @@ class Store:
         self._call_digests[operation, key] = call_digest
         self.require_not_deleted(queue.queue_id)
 
-        holder = None if place else self._holder(document)  # the unfinished task with the same unique key
+        resumes_sequence = bool(place)
+        holder = None if resumes_sequence else self._holder(document)  # the unfinished task with the same unique key
         is_full = self._is_full(queue, parent_id=document.get("parent_task_id", parent_id))
         replaced = self._replaced_by(submission)  # the waiting task of the same debounce group
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
@@ -196,7 +197,8 @@ class Store:
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
             self.records[operation, key] = digest_of(submission), receipt
             return receipt
-        needs_room = replaced is None and not is_canceled and not has_expired and not place
+        # A task that replaces another, or that ends at once, does not add to the queue's unfinished tasks.
+        needs_room = replaced is None and not is_canceled and not has_expired and not resumes_sequence
         if is_full and needs_room:
             message = "queue unfinished task limit reached; retry later using the original identity"
             raise Refused("QUEUE_FULL", message, field="queue_id")
@@ -242,8 +244,9 @@ class Store:
     def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
         """Return the unfinished task that has the document's unique key, unless it is being canceled.
 
-        With `may_borrow`, tasks that wait in a sequence are ignored. Suppose that a failed task halts its sequence, and
-        a later task there has the same key. If the replay were refused as a duplicate, the later task would never run.
+        `may_borrow` is for the replay of a failed task that halts its sequence. It ignores the tasks that wait in a
+        sequence. A later task of the halted sequence may have the same key. If the replay were refused as a duplicate,
+        the sequence would stay halted, and that task would never run.
         """
         scope = unique_scope_of(document)
         if scope is None:
@@ -254,7 +257,7 @@ class Store:
         return next((task for task in holders if not may_borrow or task.due_at_turn is None), None)
 
     def _follows_stopping_task(self, task: TaskRow) -> bool:
-        """Whether a canceled task with the same unique key is still running."""
+        """Whether a canceled task with the same unique key is still running. `task` must not start until it stops."""
         scope = unique_scope_of(task.document)
         running = (other for other in self.tasks.values() if other.state is TaskState.RUNNING)
         stopping = (other for other in running if other.cancel_requested)
@@ -437,6 +440,7 @@ class Store:
             queue.drop_ended_holds(now)
         for task in self.tasks.values():
             if task.state is TaskState.SCHEDULED and task.available_at <= now and task.is_placeholder:
+                # A placeholder must never start, so it is canceled when it would become ready.
                 self.move(task, TaskState.CANCELED)
             elif task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
@@ -449,7 +453,8 @@ class Store:
             if task.available_at > now:
                 continue
             if not task.attempts and self._follows_stopping_task(task):
-                task.available_at = now  # It takes its place in the queue when the other task has stopped.
+                # It stays SCHEDULED. Its waiting time in the queue counts only from when the other task has stopped.
+                task.available_at = now
             else:
                 task.state, task.wait = TaskState.READY, None
         erase_unneeded(self.tasks, now)
@@ -568,8 +573,9 @@ class Store:
                 for (operation, key), (_digest, receipt) in self.records.items()
                 if operation == "task.submit"
             }
+            # A `ctx.gather` may have submitted children without recording them as steps. Those steps are added.
             unrecorded = unrecorded_parts(source.task_id, task_ids_by_key, source.steps, source.steps.get)
-            replay.steps = source.steps | unrecorded  # adds children that a gather submitted but never recorded
+            replay.steps = source.steps | unrecorded
             replay.inherits_children = any(not name.startswith(SIGNAL_PREFIX) for name in replay.steps)
         parent = self.tasks.get(source.parent_task_id or "")
         if parent is not None and parent.state not in ENDS:

@@ -68,7 +68,8 @@ class UnknownTasks:
         """Reconcile one task, unless the same decision was already made at this revision. Raises Refused."""
         key = ("tasks.reconcile", f"{task.task_id} {revision}")
         record = (canonical([decision, reason]), Json())  # an idempotency record with an empty receipt
-        if self._store.records.get(key) == record:
+        is_repeat = self._store.records.get(key) == record
+        if is_repeat:
             return
         self._store.check_revision(task, revision)
         if decision == Decision.SUCCEEDED and task.open_step is not None:
@@ -82,6 +83,7 @@ class UnknownTasks:
 def _document(task: TaskRow) -> Json:
     """Return the task as the list shows it. There is only one worker, so all lost attempts are one incident."""
     attempt, handler = task.history[-1], task.document["handler"]
+    # An incident is identified by its cause. If the task itself has reported UNKNOWN, each handler is a separate one.
     cause, origin = ("WORKER_LOST", "") if attempt["state"] == "LOST" else ("REPORTED", handler)
     return {
         "task_id": task.task_id,

@@ -115,7 +115,10 @@ def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[
 
 
 def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted | None]:
-    """The receipt of each item, or None. Submitting such an item alone succeeds or reveals its own error."""
+    """Submit a batch. Return each item's receipt, or None for an item that is not known to be accepted.
+
+    Errors are not raised: the caller submits each such item alone, which succeeds or reveals the item's own error.
+    """
     try:
         result = client.submit_tasks(batch)
     except OrbitError:

@@ -101,7 +101,7 @@ class CallTypes:
         Each stays as it was passed, by position or by name, because a decorator may rely on that.
         """
         # An argument that has no parameter of its own takes the annotation of `*args` or `**kwargs`.
-        names = self._positional + [self._var_positional] * len(args)
+        names = self._positional + [self._var_positional] * len(args)  # It may be longer than needed.
         changed_args = [change(value, names[index], f"args[{index}]") for index, value in enumerate(args)]
         changed_kwargs = {}
         for key, value in kwargs.items():
@@ -123,7 +123,8 @@ class CallTypes:
         """Return the value as JSON. Raises InvalidRequest if its annotation would not restore a converted value."""
         # `form` is the value itself if that is JSON already, and otherwise wrapped JSON.
         form = stored(value, place, decimals_are_json=decimals_are_json)
-        if form is not value and is_wrapped(form):
+        was_converted = form is not value and is_wrapped(form)
+        if was_converted:
             # The error message uses this to show the annotation that is needed.
             declaration = "->" if name == "return" else f"{name}:"
             require_round_trip(value, form, self._annotations.get(name, Any), place, declaration)

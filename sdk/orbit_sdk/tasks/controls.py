@@ -138,7 +138,10 @@ class DirectControl:
         self._task_id = task_id
 
     def cancel(self, reason: str | None) -> Task:
-        """Cancel the task. If it is a running flow, wait briefly for it to stop, and then cancel its new parts."""
+        """Cancel the task. If it is a running flow, wait briefly for it to stop, and then cancel it again.
+
+        The second cancel reaches any parts that the flow has submitted before it stopped.
+        """
         task = self.request_cancel(reason)
         if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
             # A task that waits for another one normally causes a warning. This wait is too short to need it.

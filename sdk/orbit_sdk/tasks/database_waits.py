@@ -71,8 +71,8 @@ def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> No
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
         state = AttemptState(ctx)
         if state.has_steps:
-            # Report the failure to the task's steps, and wait for that. The interrupted step must run again after the
-            # wait, and not replay the exception.
+            # The interrupted step may have recorded the exception, and a later attempt would only replay that record.
+            # `fail` cancels the record, so that the step runs again. `drive` blocks until that is done.
             drive(state.steps.fail(error), perform)
         raise postponed(ctx, _REASON) from error
 
@@ -82,7 +82,7 @@ def _is_in_worker() -> bool:
 
     An in-memory Orbit may advance its clock to the end of each wait, so waiting for the database would be a busy loop.
     """
-    # Only an attempt that runs on its caller's connections, as in a test, has a count of borrowed atomic blocks.
+    # An in-memory Orbit runs attempts on the test's own connections. `borrowed_blocks` returns None in any other case.
     return borrowed_blocks(MAIN_ALIAS) is None
 
 

@@ -83,6 +83,7 @@ def attempt(
             # A middleware that fails after the function has returned must not repeat the finished work.
             ctx._retry_requested = not has_returned and _requests_retry(error, options.retry_on or ())
             raise
+        # The middleware's error is only logged, and the function's Unknown is raised below.
         ctx.log.error("a middleware raised %s", type(error).__name__, exc_info=error)
     if task_error is not None:  # It is a wait that the middleware has not seen, or an Unknown that it has replaced.
         raise task_error
@@ -138,7 +139,7 @@ def is_unknown(error: BaseException) -> bool:
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
-    """Whether `retry_on` allows a retry after `error`.
+    """Whether `retry_on` allows a retry after `error`. If the task has no `retry_on`, every exception does.
 
     `Retry` and `Fail` ignore `retry_on`. A group is retried only if each of its exceptions would be.
     """
@@ -151,6 +152,7 @@ def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], .
     """Whether the mode ON_REQUEST retries after `error`. For a group, each of its failures must ask for that."""
     if isinstance(error, HandlerExit):
         return isinstance(error, Retry)
+    # A group counts as one exception if `retry_on` lists the group's own class.
     if isinstance(error, BaseExceptionGroup) and not issubclass(type(error), retry_on):
         return all(is_suspension(member) or _requests_retry(member, retry_on) for member in error.exceptions)
     return isinstance(error, retry_on)

@@ -69,6 +69,7 @@ class _Watchdog:
                     self._check(ctx, watched)
 
     def _check(self, ctx: Context, watched: _Watched) -> None:
+        """Note when an attempt times out. REPORT_AFTER_SECONDS later, report it once, unless it has just ended."""
         now = time.monotonic()
         if watched.timed_out_at is None:
             if ctx.cancel_reason == "ATTEMPT_TIMEOUT":

@@ -108,8 +108,8 @@ class ScheduleChange(NamedTuple):
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task)
-        # With `renamed`, deleting "old:daily" also deletes "new:daily" if the plan has moved there. After a set, that
-        # would delete the plan that was just set.
+        # If the task "old" was renamed to "new", its plan "old:daily" may have moved to "new:daily". `renamed=True`
+        # makes the server follow that move. A deletion wants that. After a set, it would delete the plan just set.
         is_deletion = self.task is None
         for name in self.deleted:
             _delete_plan(client, name, renamed=is_deletion)

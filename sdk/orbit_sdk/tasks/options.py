@@ -30,7 +30,7 @@ from orbit_sdk.tasks.keys import KeyedCall
 from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of, read_decorators
 from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_time_zone
 from orbit_sdk.tasks.settled import can_take_calls
-from orbit_sdk.tasks.settled import signature_of as task_signature
+from orbit_sdk.tasks.settled import signature_of as task_signature  # leaves out the context parameter
 from orbit_sdk.tasks.tags import TagSources, checked_sources, tags_of
 from orbit_sdk.worker.handling.atomic import checked_database
 from orbit_sdk.worker.workflows.reconciling import AFTER_MS_MAX
@@ -91,7 +91,8 @@ class DefinitionOptions(CallOptions, total=False):
 class TaskOptions:
     """The options of a task or of one call. None means that an option is not set.
 
-    Values are given in any form of `DefinitionOptions` and stored in the form below. Raises ConfigError.
+    Values are given as a user writes them, such as `timeout=30`, and stored in the form below. Raises ConfigError.
+    `DefinitionOptions` has the accepted forms. Django's task decorator declares further options, such as `on_failure`.
     """
 
     retry: RetryPolicy | None = None
@@ -126,13 +127,20 @@ class TaskOptions:
 
     @classmethod
     def of(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Build options from a user's keywords. `other_names` are the caller's own keywords, for the error message."""
+        """Build options from a user's keywords. Raises UnknownOption for a keyword that is not an option.
+
+        `other_names` are keywords that the calling function handles itself. The error lists them as valid too.
+        """
         refuse_unknown(given, [*other_names, *NAMES])
         return cls(**given)
 
     @classmethod
     def of_call(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Like `of`, but refuses the options that a submission cannot carry to the worker."""
+        """Build the options of one call. It accepts CALL_NAMES, and the options that are in `other_names`.
+
+        A call could also carry tags and a sequence, but only Django tasks support that, and pass those names in
+        `other_names`. For other callers they are unknown options. The remaining options belong to the definition.
+        """
         for name in given:
             if name in NAMES and name not in (*CALL_NAMES, *SEQUENCE_NAMES, "tags"):
                 raise ConfigError(
@@ -200,6 +208,7 @@ class TaskOptions:
         raise ConfigError(f"a schedule cannot have {problem}. Schedule another task that enqueues this one")
 
     def _check_debounce(self) -> None:
+        """Raise ConfigError if `debounce` is combined with an option that contradicts it."""
         if self.sequence_key is not None and self.debounce is not None:
             raise ConfigError("sequence_key cannot be combined with debounce: one runs every call, the other the last")
         if self.unique and self.debounce is not None:
@@ -262,6 +271,7 @@ class TaskOptions:
 
         Keys need the task's `parameters` to match positional and named arguments.
         """
+        # `check_for` has made these two checks, but a call can set `debounce`, `unique`, `sequence_key` and `retry`.
         self._check_debounce()
         self._refuse_unreachable_reconcile()
         if self.debounce is not None and (submission.available_at is not None or submission.delay_ms is not None):
@@ -269,6 +279,8 @@ class TaskOptions:
         if self.expires_in is not None:
             self._check_expiry(self._start_delay(submission))
         call = self._call(args, kwargs, parameters)
+        # `call.key` returns an option's string, or calls its function with the task's arguments. A member that is None
+        # is left as it is in `submission`.
         members: dict[str, Any] = {
             "retry": self.retry_policy,
             "attempt_timeout_ms": _milliseconds(self.timeout),
@@ -280,7 +292,8 @@ class TaskOptions:
             "sensitive": self.sensitive or None,
             "tags": self.tags_for(args, kwargs, parameters) or None,
             "sequence_key": call.key(self.sequence_key, "sequence_key"),
-            # A task can declare this option and leave the key to `using()`. A call without a key must not send it.
+            # A task can declare `sequence_on_failure`, and let each call choose `task.using(sequence_key=…)`. A call
+            # that chooses none is in no sequence, so it must not send the option.
             "sequence_on_failure": None if self.sequence_key is None else self.sequence_on_failure,
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
@@ -330,7 +343,8 @@ class TaskOptions:
 
     def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
         """Name the options whose key function needs arguments, for Django's system check of scheduled tasks."""
-        call = self._call((), {}, parameters)
+        call = self._call(args=(), kwargs={}, parameters=parameters)
+        # `arguments_for` returns None if the function cannot be called with the arguments of `call`.
         return [name for name, function in self._key_functions if call.arguments_for(function) is None]
 
     @property
@@ -373,7 +387,11 @@ SEQUENCE_NAMES = tuple(SequenceOptions.__annotations__)
 
 
 def cleared_by(given: Mapping[str, object]) -> tuple[str, ...]:
-    """The options that a call turns off with None. For all others, None keeps the task's value."""
+    """Return the options that a call's keywords turn off, for `TaskOptions.without`.
+
+    None normally means "not set", so `over` keeps the task's value. The exception is an explicit `debounce=None`, with
+    which one call of a debounced task skips the debounce.
+    """
     return ("debounce",) if "debounce" in given and given["debounce"] is None else ()
 
 
@@ -394,7 +412,7 @@ def _check_needs_no_arguments(function: Callable[..., Any], *, takes_context: bo
     try:
         parameters = parameters_of(function, takes_context=takes_context)
         if parameters.differ_from_signature:  # A decorator supplies or adds arguments.
-            parameters.check((), ())
+            parameters.check(args=(), keywords=())
         else:
             context = [None] if takes_context else []
             signature_of(function).bind(*context)
@@ -463,6 +481,7 @@ def _function_or_path(value: object, name: str) -> object:
 
 
 def _plain_function(value: object, name: str) -> Callable[..., object]:
+    # This tests the value's class. A plain function is then accepted even if it has an attribute such as `enqueue`.
     if _is_task(type(value)):
         raise ConfigError(f"{name} must be a plain function, not a task: remove the task decorator from that function")
     if not callable(value) or inspect.isclass(value):

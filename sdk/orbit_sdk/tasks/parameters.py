@@ -162,7 +162,7 @@ def _could_be_meant_for(value: object, default: object) -> bool:
     value_kind, default_kind = _KINDS.get(type(value)), _KINDS.get(type(default))
     if value_kind is None or default_kind is None or value_kind == default_kind:
         return True
-    return isinstance(default, bool) and value in (0, 1)
+    return isinstance(default, bool) and value in (0, 1)  # A caller may write 0 or 1 for a flag.
 
 
 def _read(function: Callable[..., Any], takes_context: bool) -> Parameters:
@@ -251,6 +251,7 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
     return replace(
         reached,
         defaults={name: value for name, value in reached.defaults.items() if name not in wrapper_may_set},
+        # The wrapped function's signature may refuse a call only if it is certain what the wrapper passes to it.
         required=reached.required if has_one_known_call else (),
         differ_from_signature=reached.differ_from_signature
         or bool(wrapper_may_set)

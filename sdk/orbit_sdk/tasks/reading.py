@@ -58,6 +58,7 @@ class TaskReader:
         for task_id in task_ids:
             with suppress(NotFound):  # Retention has just deleted it.
                 task = self.task(task_id)
+                # Its state may have changed since it was listed. Empty `states` match any.
                 if not search.states or task.state in search.states:
                     yield FoundTask(task, self.attempts(task_id) if task.attempts else [])
 

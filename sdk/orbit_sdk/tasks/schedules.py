@@ -66,7 +66,8 @@ class TaskPlan:
     def definition(self, client: OrbitClient) -> dict[str, Any]:
         """The definition of its plan.
 
-        Runs may overlap. With `overlap="SKIP"`, one task with an unknown outcome would stop the schedule indefinitely.
+        It lets runs overlap. The alternative, `overlap="SKIP"`, skips a run while the previous one is unfinished. One
+        task with an unknown outcome would then stop the schedule indefinitely.
         """
         return client.plan_definition(self.run, **self.times)
 
@@ -171,7 +172,8 @@ class ScheduleSync:
                 return send(aliases=aliases, tasks=self._tasks)
             except (InvalidArgument, PayloadTooLarge) as error:
                 if not is_unknown_field(error, "tasks"):
-                    # If this request succeeds, the tasks were at fault, and are not sent again. Otherwise it raises.
+                    # The server knows the field, so the list of tasks or the schedules are at fault. If the request
+                    # succeeds without the list, the list is not sent again. Otherwise this raises.
                     result = send(aliases=aliases)
                     _log.warning("Schedules that were set at run time cannot follow their tasks: %s", error.message)
                     self._tasks = []

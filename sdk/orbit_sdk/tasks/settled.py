@@ -53,7 +53,8 @@ def read_feed(
 def pause_after(events: int) -> float:
     """The seconds to wait after a page of the feed with this many events.
 
-    A busy namespace always has new events. Without a pause, a worker would make a request for every few of them.
+    Only a partly filled page is followed by a pause. Without it, a worker in a busy namespace would make a request for
+    every few events. After a full page, more events are waiting. For an empty one, the request itself has waited.
     """
     return CAUGHT_UP_SECONDS if 0 < events < PAGE_LIMIT_MAX else 0.0
 

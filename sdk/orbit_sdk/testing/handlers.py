@@ -80,11 +80,12 @@ def run_handler(
     results recorded by earlier attempts.
     """
     handler = Handlers().add(function, name="handler.under.test", version="v1")
-    # These are the members with which a server would offer the task. `origin` has the form `<digest>:<time of
-    # acceptance>`, and identifies the work in completion records.
+    # These are the members with which a server would offer the task. An atomic task or step finds its completion record
+    # by `origin`, whose form is `<digest>:<time of acceptance>`. Without `task_id`, each run gets a random origin, so
+    # that it does not skip the work that an earlier run has committed.
     offer = {
         "task_id": task_id or "1" * 32,  # unless another one is named, all runs are attempts of one task
-        "origin": f"{task_id or secrets.token_hex(16)}:0",  # Only runs with one `task_id` share atomic work.
+        "origin": f"{task_id or secrets.token_hex(16)}:0",
         "queue_id": "0" * 32,
         "handler": handler.name,
         "handler_version": handler.version,

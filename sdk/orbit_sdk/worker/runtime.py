@@ -51,8 +51,9 @@ __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 TICK_SECONDS = 0.2
 # The least number of ticks during one lease. A renewal is due after a third of the lease, and must not be sent late.
 _TICKS_PER_LEASE_MIN = 15
-# During a drain, a task with steps is handed back before its next step, for another worker to continue. Handing a task
-# back releases its resource key, so a task with such a key first gets this share of the drain timeout to finish.
+# During a drain, a task with steps is *handed back*: it ends its attempt before its next step, for another worker to
+# continue. That frees the task's resource key, and another task with the key could start while this one is half done.
+# So a task with a resource key first gets this share of the drain timeout to finish.
 KEY_HOLDING_SHARE = 0.5
 
 
@@ -276,11 +277,11 @@ class Runtime:
         protocol, connection = self.protocol, self.protocol.connection
         if self._attempts:  # A handler or its observers are running.
             return False
-        if any(protocol.slots):  # The table has an offer, or an attempt whose result is not acknowledged.
+        if any(protocol.slots):  # The worker has an offer, or an attempt whose result is not acknowledged.
             return False
-        if not protocol.idle:  # An inquiry or a late result is pending.
+        if not protocol.idle:  # An inquiry is pending, or the result of an attempt that has lost its lease.
             return False
-        if connection.announced_reserve:  # The reserve must shrink when no more tasks finish, which needs the tick.
+        if connection.announced_reserve:  # It prefetches tasks. The tick must reduce that once no more tasks finish.
             return False
         if not connection.is_established or elapsed() < connection.retry_at:  # It is reconnecting or backing off.
             return False

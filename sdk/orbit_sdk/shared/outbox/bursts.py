@@ -84,7 +84,7 @@ class Bursts(Generic[EntryT]):
         return Choice(chosen, waiting_groups)
 
     def followers(self, choice: Choice[EntryT]) -> list[EntryT]:
-        """Return the newer entries that can be sent now that the entries of `choice` have been sent.
+        """Return the newer entries that waited for the entries of `choice`, and can follow now that those were sent.
 
         If a group's tried entry is still pending, its newer entries are postponed until the tried entry is due again.
         """
@@ -120,7 +120,7 @@ class Bursts(Generic[EntryT]):
     def _sendable_entry(self, entries: Sequence[BurstEntry]) -> BurstEntry | None:
         """Return a group's only untried entry, if it can be sent now. Otherwise it may be postponed or superseded."""
         untried = _pending(entries, tried=False)
-        if len(untried) != 1:
+        if len(untried) != 1:  # If there are several, a later round supersedes the older ones first.
             return None
         # A REFUSED entry in this list is a tried one that is being canceled. It can still reach Orbit until a
         # placeholder has taken its key, so the newer entry must wait.
@@ -176,14 +176,18 @@ def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None
 
 
 def superseded_columns(successor_digest: str) -> dict[str, str | int | None]:
-    """Return the values that mark an unsent entry as replaced by the entry with this key digest."""
+    """Return the values that mark an unsent entry as replaced by a newer one, its successor.
+
+    `successor_digest` is the digest of the successor's idempotency key. Its first 32 digits are the task's reference.
+    """
     return {
         "state": "REFUSED",
         "error_code": "CANCELED",
         "error_message": "A newer call of the debounced task replaced this one before it left the outbox.",
-        "superseded_by": successor_digest[:32],  # the successor's reference
+        "superseded_by": successor_digest[:32],
         "burst": None,  # Later reads of the group need not scan it.
-        "fairness_hash": BEFORE_ALL_KEYS,  # This sorts before every real hash, so searches for refused entries skip it.
+        # Searches for refused entries use an index on this column, and begin after this value. So they skip the entry.
+        "fairness_hash": BEFORE_ALL_KEYS,
     }
 
 

@@ -24,8 +24,9 @@ _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a c
 class CancelWaits(Generic[EntryT]):
     """The entries of a relay's batches that wait for cancels.
 
-    Such an entry stays due for one round, in which the cancels are usually delivered. After that it is postponed
-    for a moment, so that it does not fill the batches while a large cancel is in progress.
+    A relay handles one batch in each round. A waiting entry stays due for one round, in which the cancels are usually
+    delivered. After that it is postponed for a moment, so that it does not fill the batches while a large cancel is in
+    progress. If a cancel is itself postponed, it is not delivered in this round, so the entry is postponed at once.
     """
 
     def __init__(self, table: Table[EntryT]) -> None:
@@ -67,8 +68,9 @@ def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     Each row has an entry's ID, and whether one of those cancels is postponed. The parameters are the current time and
     the destination. `entries_by_id` is the table of entries with a hint for its primary key.
     """
-    # The high bits of `fairness_hash` identify the queue. The result is NULL for a cancel without an entry, and for an
-    # entry of an old SDK, whose hash lacks those bits. Such an unknown queue matches every queue.
+    # `queue` reads the high bits of an entry's column `fairness_hash`, which identify its queue. It is NULL for a
+    # cancel whose task has no entry, and for an entry of an old SDK, whose hash lacks those bits. The COALESCE below
+    # makes such an unknown queue match every queue.
     queue = f"CASE WHEN fairness_hash >= {FIRST_WITH_QUEUE} THEN fairness_hash >> {KEY_BITS} END"
     # For each queue, this finds the time of the oldest due cancel, and that of the oldest postponed one. It reads only
     # cancels that can matter: those of a debounced or unique entry, and those without an entry (`request IS NULL`).

@@ -46,7 +46,7 @@ class Command(NamedTuple):
 
     @property
     def unknown_part(self) -> str | None:
-        """The name of what a later release has written and this one does not know, if there is any."""
+        """The action, or the part of a cancel's payload, that only a later release knows. None if all is known."""
         if self.action == "CANCEL":
             return unknown_part(self.payload)
         return None if self.action == "SIGNAL" else self.action
@@ -98,7 +98,10 @@ class Delivery(ABC, Generic[TaskT]):
         return too_old.is_too_old(*self._describe(error), too_old.COMMAND_REFUSALS)
 
     def postpone(self, command: Command, seconds: float | None, code: str, message: str) -> None:
-        """Record a failure in the command and those behind it. Without `seconds`, they stay due."""
+        """Record a failure in all pending commands of this command's task, and make them due in `seconds`.
+
+        They are postponed together to keep their order. If `seconds` is None, their due times do not change.
+        """
         due_at = None if seconds is None else self._database.timestamp(seconds=seconds)
         later = "attempts = %s, next_attempt_at = COALESCE(%s, next_attempt_at), error_code = %s, error_message = %s"
         # The column `error_code` has room for 64 characters.
@@ -113,12 +116,12 @@ class Delivery(ABC, Generic[TaskT]):
         # MySQL reserves the word `key`, except in a qualified name.
         statement = f"SELECT e.key, request, task_id, error_code, error_message FROM {ENTRY_TABLE} e WHERE id = %s"
         rows = self._database.execute(statement, command.entry_id) if command.entry_id else []
-        if not rows:
+        if not rows:  # The task has no entry, so only Orbit knows its ID.
             return self._find_task(command.reference)
         ((key, request, sent_as, error_code, error_message),) = rows  # `sent_as` is the task's ID, or empty if unsent.
         if error_code == "CANCEL_REFUSED":
             raise self._denied(error_message)
-        if error_code != "CANCELING":
+        if error_code != "CANCELING":  # The entry was sent, or it is CANCELED and has no task.
             return sent_as or None
         try:
             task_id = self._take_key(key, request)
@@ -155,7 +158,10 @@ class Delivery(ABC, Generic[TaskT]):
 
     @abstractmethod
     def _holder(self, key: str, request: str) -> str | None:
-        """Return the ID of the task that has the key, or None if that is a different call. This creates no task."""
+        """Return the ID of the task that has the idempotency key, after a placeholder has conflicted with it.
+
+        Return None if that task is not the call in `request`, but another call with the same key. This creates no task.
+        """
 
     @abstractmethod
     def _find_task(self, reference: str) -> str:

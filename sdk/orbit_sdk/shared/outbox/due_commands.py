@@ -4,8 +4,9 @@ The commands of one transaction form a *group*, and have the same `next_attempt_
 due commands. A large group can fill many pages, and must not delay a single cancel or signal that follows it. So if the
 first page is full, the round also takes a page of later groups, and delivers that page first.
 
-Orbit *defers* a cancel that would let another task start before the group's other cancels arrive. The relay then makes
-that cancel due a microsecond later, which moves it to the end of its group.
+Canceling a task can let another task start, such as the next one of a sequence. A later page of the group may be meant
+to cancel that task too. So Orbit *defers* such a cancel: it does not apply it yet. The relay then makes the cancel due
+a microsecond later, which moves it to the end of its group.
 """
 
 from datetime import datetime, timedelta
@@ -61,7 +62,7 @@ def due_pages(database: Database, connection: Any, destination: str) -> list[Pag
 
 
 def _page(database: Database, table: str, destination: str, *, after: datetime | None) -> Page:
-    """Read the first due commands of the groups that follow `after`."""
+    """Read the first due commands of the groups that follow the group `after`, or of all groups if it is None."""
     source = f"FROM {table} WHERE {IS_DUE}"
     values = [destination, database.timestamp()]
     if after is not None:

@@ -1,7 +1,9 @@
 """Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
 
-Until then, `orbit_recover` may need them. Each such entry has an *erasure*: a row in the table of commands, whose state
-DEFERRED hides it from the relays of earlier releases. A relay checks it at growing intervals.
+Until then, the command `orbit_recover` may need the arguments, to send the entry again after Orbit was restored from a
+backup. So each sensitive entry has an *erasure*: a reminder in the table of commands. Its state is DEFERRED, because
+the relays of earlier releases ignore that state. Whenever an erasure is due, a relay asks Orbit whether the task has
+ended. If so, it erases the arguments and deletes the erasure. If not, it checks again after a longer interval.
 """
 
 import hashlib
@@ -47,6 +49,7 @@ def erase_due(database: Database, destination: str, has_ended: Callable[[str], b
         if _erase_entry(database, erasure.entry_id, has_ended):
             database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure.id)
         else:
+            # The next pause is about as long as all earlier ones together, up to a limit.
             waited = erasure.next_attempt_at - erasure.created_at
             next_check_at = database.timestamp(seconds=seconds_to_next_check(waited))
             database.execute(f"UPDATE {_COMMANDS} SET next_attempt_at = %s WHERE id = %s", next_check_at, erasure.id)

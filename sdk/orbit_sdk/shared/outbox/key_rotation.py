@@ -106,7 +106,7 @@ class KeyRotation(Generic[EntryT]):
             page = self._table.pending_by_key(self._after_key.get(queue, queue.start - 1), PAGE_ENTRIES)
             in_queue = [(entry_id, key, is_due) for entry_id, key, is_due in page if key in queue]
             for entry_id, key, is_due in in_queue:
-                if key not in due_by_key and len(due_by_key) == limit:
+                if key not in due_by_key and len(due_by_key) == limit:  # This key is the first of the next turn.
                     return due_by_key
                 if is_due:
                     due_by_key.setdefault(key, []).append(entry_id)

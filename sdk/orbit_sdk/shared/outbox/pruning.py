@@ -64,10 +64,11 @@ class Pruner:
 
     def step(self) -> bool:
         """Delete one batch, and return whether there may be more."""
-        if not self._table.sent(SHORTEST_PERIOD, None, 1):
+        has_old_entry = bool(self._table.sent(SHORTEST_PERIOD, None, 1))
+        if not has_old_entry:
             return False
         days = self._release([]).days  # Without keys, this only asks for the period.
-        if days is None:
+        if days is None:  # Succeeded tasks have no period of their own, so only an entry's age counts.
             return self._expire(KEPT)
         period = timedelta(days=days)
         # `_expire` deletes entries without asking Orbit. Its age is at least a day longer than the period, so that
@@ -75,7 +76,10 @@ class Pruner:
         return self._delete_released(period + LAG) or self._expire(max(KEPT, period + timedelta(days=1)))
 
     def _delete_released(self, age: timedelta) -> bool:
-        """Delete those of the next entries older than `age` that Orbit releases. Return whether more may follow."""
+        """Ask Orbit about a batch of entries older than `age`, and delete the released ones. Return if more may follow.
+
+        Each call continues after the previous batch. Otherwise the entries that have to stay would fill every batch.
+        """
         if time.monotonic() >= self._revisit_at:
             self._after = None
             self._revisit_at = time.monotonic() + REVISIT_SECONDS
@@ -90,8 +94,12 @@ class Pruner:
 
 
 def sent_query(before: Timestamp, after: SentEntry | None, limit: int) -> tuple[str, list[object]]:
-    """Return the end of a WHERE clause for sent entries in the order of `orbit_outbox_due`, and its parameters."""
-    # An old entry that has only just been sent may still be in another relay's request, which needs the key.
+    """Return the end of the WHERE clause for `SentEntries.sent`, and its parameters.
+
+    Entries come in the order of the index `orbit_outbox_due`. `after` ended the previous batch, if there was one.
+    """
+    # `updated_at` leaves out an old entry that has only just been sent. It may still be in another relay's request, and
+    # Orbit needs its idempotency key to recognize that request as a duplicate.
     condition = "state = 'SENT' AND next_attempt_at < %s AND updated_at < %s"
     values: list[object] = [before, before]
     if after is not None:

@@ -23,7 +23,8 @@ _log = logging.getLogger("orbit_sdk.outbox")
 ACTION = "SCHEDULE"
 CLAIM_SECONDS = 60.0
 WAIT_SECONDS = 1.0  # between two checks of a change that is behind another one
-_MEMBERS = {"latest", "deleted", "times", "request"}  # of a payload
+# The known members of a change's payload. "latest" is only a mark for `too_old.py`, and the others are in `Change`.
+_MEMBERS = {"latest", "deleted", "times", "request"}
 
 
 class Change(NamedTuple):
@@ -40,7 +41,7 @@ class Change(NamedTuple):
 
 
 def claim_due(database: Database, destination: str) -> Iterator[Change]:
-    """Claim some of the due changes, each when the caller asks for it."""
+    """Yield some of the due changes. Each is claimed just before it is yielded, so its claim is fresh for sending."""
     # The rows that schedule the erasure of sensitive arguments are DEFERRED too. So `DUE_ERASURES`, despite its name,
     # finds both kinds of due rows, and the loop skips the erasures.
     due_query = f"SELECT id, action, reference {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"

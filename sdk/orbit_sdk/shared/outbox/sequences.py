@@ -36,8 +36,8 @@ class _Place(NamedTuple):
     queue_hash: int  # identifies its queue: the high bits of `fairness_hash`
     next_attempt_at: Timestamp
     is_due: bool
-    # An atomic task has written the entry early, from an `on_commit` callback. The entry is dated in the future until
-    # the earlier callbacks have run, so it can become due at any moment.
+    # An atomic task has enqueued the call in an `on_commit` callback, and the entry was written before the commit. It
+    # is dated in the future until the earlier callbacks have run, so it can become due at any moment.
     awaits_callback: bool
     is_cancel_due: bool | None  # whether the cancel of this entry is due; None unless it is being canceled
     awaits_upgrade: bool  # An older relay has refused the entry because it has a field that was too new.
@@ -100,7 +100,7 @@ class Sequences(Generic[EntryT]):
         return digest in self._stopped_at and entry_id > self._stopped_at[digest]
 
     def remove_sent(self, changes: Mapping[int, Changes]) -> None:
-        """Delete the places of sent entries. A refused one keeps its row, so that it can be resent in order."""
+        """Delete the places of sent entries. A refused entry keeps its place, so that it can be resent in order."""
         sent = [entry_id for entry_id, change in changes.items() if change.get("state") == "SENT"]
         self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
@@ -153,6 +153,7 @@ class Sequences(Generic[EntryT]):
             return None
         if first.state == "PENDING" and not first.awaits_callback:
             return first.next_attempt_at
+        # `first` awaits its cancel or its callback. It is not known for how long, so look again soon.
         return self._table.timestamp(seconds=HOLD_SECONDS)
 
     def _oldest(self, counts: Mapping[str, int]) -> dict[str, list[_Place]]:
@@ -186,7 +187,7 @@ class Sequences(Generic[EntryT]):
             for number, limit in enumerate(limits.values())
         )
         ids_by_digest = defaultdict(list)
-        for entry_id, digest in sorted(self._rows(statement, limits)):
+        for entry_id, digest in sorted(self._rows(statement, limits.keys())):
             ids_by_digest[digest].append(entry_id)
         return ids_by_digest
 

@@ -27,8 +27,8 @@ Changes = dict[str, Any]  # the new values of one entry, by column
 def update_pending(database: Any, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None:
     """Apply the changes, by entry ID, in one statement. An entry that is no longer PENDING stays as it is.
 
-    The statement skips locked entries: waiting for one while it holds the others could deadlock with a transaction of
-    the project that cancels several tasks. Those entries are then updated one by one.
+    The statement skips locked entries, which are then updated one by one. If it waited for one entry while it had
+    locked others, it could deadlock with a transaction of the project that cancels several tasks.
 
     With `only_untried`, an entry that has attempts also stays as it is.
     """
@@ -39,7 +39,7 @@ def update_pending(database: Any, changes: Mapping[int, Changes], *, only_untrie
 def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
     """Like `update_pending`, for the entries that meet the condition `guard`."""
     updated = _update_without_message(database, changes, guard)
-    if updated < len(changes):
+    if updated < len(changes):  # The shortcut did not apply, or has left some entries out.
         updated += _update(database, changes, guard)
     # The update of a single entry waits for its lock, so only an update of several can have skipped a locked one.
     if updated != len(changes) and len(changes) != 1:

@@ -28,8 +28,8 @@ COMMAND_REFUSALS = (
     ("INVALID_ARGUMENT", "reason: must be a string"),  # 1.8.0 takes the payload of a tree's cancel for a reason.
 )
 # A command can also change a schedule. Only a schedule's latest change may be reopened, because sending an older one
-# again would undo the latest. So if a change has options that 1.8.0 refuses, its payload begins with this mark, and
-# only marked changes are reopened. Storing a change removes the mark from the schedule's earlier changes.
+# again would undo the latest. So only a change whose JSON payload begins with this mark is reopened. A change gets the
+# mark if it has options that 1.8.0 refuses, and loses it when the schedule's next change is stored.
 LATEST_CHANGE = '{"latest": true, '
 PAUSE_SECONDS_MIN = 5.0
 PAUSE_SECONDS_MAX = 60.0
@@ -74,8 +74,8 @@ def record_outcomes(database: Any, changes: Mapping[int, Changes]) -> None:
 def reopen_entries(database: Any, ids: Sequence[int]) -> None:
     """Make the entries pending again.
 
-    A relay skips a debounced entry in favor of a newer one only if the entry has no attempts, so the attempts are
-    reset.
+    Their attempts are reset, so that a newer call can still supersede a debounced entry. A relay lets that happen only
+    to an entry without attempts.
     """
     reopened = {"state": "PENDING", "attempts": 0, "error_code": CODE}
     update_where(database, dict.fromkeys(ids, reopened), ENTRY_AWAITS_UPGRADE)
@@ -91,7 +91,8 @@ class Reopener:
         self._connection = connection
         self._destination = destination
         self._due_at = 0.0
-        self.has_key_index = True  # The relay clears this if the outbox lacks migration 0006, which adds that index.
+        # The relay clears this if the outbox lacks migration 0006, which adds the index `orbit_outbox_by_key`.
+        self.has_key_index = True
 
     @property
     def is_due(self) -> bool:

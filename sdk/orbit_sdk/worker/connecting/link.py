@@ -86,7 +86,8 @@ class Link:
             if self._exiting.is_set() or (self._protocol.draining and self._protocol.idle):
                 return
             if self._protocol.is_drained:
-                # Only handlers without a lease still run. They need no connection, so wait for `exit`.
+                # The drain is over, but handlers that have lost their lease still run. They need no connection, so
+                # wait for `exit` without reconnecting.
                 await self._exiting.wait()
                 return
             delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
@@ -211,12 +212,12 @@ class Link:
             self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Wake the writer when the protocol must next review the size of its reserve of prefetched tasks.
+        """Wake the writer at the next *review*, when the protocol reconsiders how many tasks to prefetch.
 
         The protocol makes no review while it backs off after an error, so the timer does not fire before `retry_at`.
         """
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
-        if self._review_timer is None and review_at < math.inf:
+        if self._review_timer is None and review_at < math.inf:  # Infinity means that no review is planned.
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)
 
     def _on_review_due(self) -> None:

@@ -229,6 +229,7 @@ def _watch_new_connections() -> None:
 
 @cache
 def _remember_new_connections(signals: ModuleType) -> None:
+    """Connect the signal. The cache makes this run only once."""
     signals.connection_created.connect(_remember, dispatch_uid=__name__)
 
 
@@ -259,7 +260,7 @@ def _reset(connection: Any, keeps_own: bool) -> bool:
     if guard is not None:
         guard.between_tasks()  # This closes a failed connection, and has the next query check a surviving one.
         if keeps_own and not (guard.is_used_by_project or guard.is_in_transaction or connection.errors_occurred):
-            return True
+            return True  # Only Orbit has used it, and it is clean, so it stays open whatever its age.
     if not connection.in_atomic_block:
         connection.close_if_unusable_or_obsolete()
         if connection.autocommit and _is_in_transaction(connection):  # The task has run BEGIN in plain SQL.

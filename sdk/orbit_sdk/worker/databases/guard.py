@@ -155,7 +155,10 @@ def has_refused_writes(alias: str) -> bool:
 
 
 def empty_pool(alias: str) -> Any:
-    """Return the database's pool if its last request timed out although none of its sessions was in use."""
+    """Return the database's pool if it has no working session, and otherwise None.
+
+    That is assumed if the last request for a session timed out although none of the pool's sessions was in use.
+    """
     pool = _empty_pools.get(alias)
     return None if pool is None or pool.closed else pool
 
@@ -187,8 +190,9 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        # A task can have two checks. `_is_check_due` causes one before the next statement, which may be Orbit's own.
-        # Another precedes the first query of the task's code, and `has_served_task` is true once that query was made.
+        # The session is checked up to twice for each task. `_is_check_due` causes a check before the next statement,
+        # which may be Orbit's own. The task's code may make its first query much later, so that query is preceded by a
+        # check too. `has_served_task` is true once the task's code has made a query.
         self._is_check_due = False
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
@@ -380,7 +384,7 @@ class Guard:
         # If even a freshly drained pool gives a read-only session, the whole database is read-only. Tasks can still
         # read then, and replacing more sessions would not help.
         accepts_read_only = pools.seconds_since_drain(pool) < CHECK_SECONDS
-        for _ in range(pool.max_size):
+        for _ in range(pool.max_size):  # At worst, every session in the pool is useless.
             # A session without autocommit is not checked, because the check's query would begin a transaction.
             if not session.autocommit or self._works(session, accepts_read_only=accepts_read_only):
                 break

@@ -46,7 +46,10 @@ class CommitUnknown(RecordUnavailable):
 
 @dataclass(frozen=True, slots=True)
 class AtomicWork:
-    """A task, or one of its steps, in one attempt. `database` is the value of the option `atomic`."""
+    """A task, or one of its steps, in one attempt.
+
+    `ctx` is the attempt's context. `database` is the value of the option `atomic`: True, or a database's alias.
+    """
 
     ctx: Caller
     database: bool | str
@@ -115,6 +118,7 @@ def run_atomic_task(
     except CommitUnknown as error:
         raise Unknown(error, code="COMMIT_UNKNOWN") from error
     except RecordUnavailable as error:
+        # If the function has not begun, waiting is always safe. `cause` is the database's error, if there was one.
         cause = error.__cause__
         if has_begun and cause is not None and not may_repeat():
             # The task fails with the database's own error, whose chain of causes is kept.

@@ -391,6 +391,7 @@ class Context:
         """Raise if a handler that has returned had caught the exception that should have ended its attempt."""
         if self._steps is None:
             return
+        # This raises if the attempt must end for a worker's shutdown, a step's snooze or a step's next try.
         self._steps.raise_if_handed_back()
         if self._steps.wait:
             raise Fail(
@@ -427,7 +428,9 @@ class Context:
         """
         child_key = self._child_keys.next_key(self.task.task_id, key, self._steps)
         if self._steps is not None:
-            drive(self._steps.move_on(), perform)  # This records the step errors that the task has caught.
+            # If the task has caught a step's exception, record it first. A later attempt then gets the same exception,
+            # and so publishes the same child.
+            drive(self._steps.move_on(), perform)
         return self._publish(child_key, build_child(self, handler, payload, options), is_numbered=key is None)
 
     async def apublish(
@@ -501,7 +504,7 @@ class Context:
         timestamps get the earlier children's results, and a warning is logged.
         """
         site = call_site(inspect.currentframe()) if name is None else name  # It identifies this call across attempts.
-        adopted = adopt(self, children)
+        adopted = adopt(self, children)  # This makes each task a child of this attempt.
         self._ungathered = None
         return self._run(self._gather(adopted, return_exceptions, name, site, strict))
 
@@ -515,7 +518,8 @@ class Context:
         if not children:
             return []
         if name is None:
-            # This gather counts as running, and so does the step that calls it, if any. Any other runs concurrently.
+            # The default name is a number in the order of the calls, which concurrent branches can change. Another
+            # branch exists if one is waiting, or if more is running than this gather and the step that calls it.
             own_count = 1 if steps.current is None else 2
             if steps.wait or self._coroutine_steps.running_count > own_count:
                 raise ConfigError(

@@ -44,7 +44,7 @@ def run_flow(ctx: Context, payload: Any) -> Any:
         return _with_decimals_marked(ctx, result)
     except ChildFailed as failure:
         part = next(outcome for outcome in failure.outcomes if not outcome.succeeded)
-        if part.state != "FAILED" or not part.error:
+        if part.state != "FAILED" or not part.error:  # It has no error to pass on, for example if it was canceled.
             raise
         raise Fail(part.error["code"], part.error["message"], details={"part_task_id": part.task_id}) from failure
     except (BatchItemError, FailedPrecondition) as refusal:
@@ -81,7 +81,8 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
     deadline = ctx.task.deadline_at
     if deadline is not None:
         # A later attempt must submit the same children under the same keys, although less time is left by then. So the
-        # time left is recorded as a step, which calls `max(1, milliseconds)`.
+        # time left is recorded as a step, and later attempts get the recorded value. The step's function is `max`,
+        # which keeps the value at 1 ms or more.
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
@@ -154,6 +155,7 @@ def _receiver(part: Mapping[str, Any]) -> str | None:
     if "handler" in part:
         return None if part.get("immutable") else str(part["handler"])
     if "chain" in part:
+        # An empty chain returns the previous result as its own, so it counts as receiving it.
         return _receiver(part["chain"][0]) if part["chain"] else "an empty chain"
     parallel_parts = part["group"] if "group" in part else part["chord"]
     for member in parallel_parts:
@@ -166,4 +168,4 @@ def _receiver(part: Mapping[str, Any]) -> str | None:
 def built_in_handler(name: str, version: str) -> Handler | None:
     """Return the handler of flows if that is the one named. Every worker has it without registering it."""
     is_flow = (name, version) == (FLOW_HANDLER, FLOW_VERSION)
-    return Handler(name, version, run_flow, RunIn.THREAD, None, steps=True) if is_flow else None
+    return Handler(name, version, run_flow, RunIn.THREAD, reader=None, steps=True) if is_flow else None

@@ -72,8 +72,8 @@ class Handler:
     # The Celery integration sets the next two. With `outlives_lease`, a lost lease neither kills the handler nor frees
     # its slot. `ActiveAttempts.start` exempts a task that is safe to repeat, or that must not run alongside others.
     outlives_lease: bool = False
-    # The worker calls this after it has killed the handler's process at the request of an overseer
-    # (`running/overseers.py`), such as for a time limit.
+    # The worker calls this after it has killed the handler's process to enforce a limit for it, such as a Celery task's
+    # time limit (`running/overseers.py`).
     on_kill: Callable[[Context, Report], None] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -143,7 +143,7 @@ class Handlers:
             raise ConfigError(f"{name}: a handler with steps cannot run in a separate process")
         if reconcile is None and reconcile_after is not None:
             raise ConfigError(f"{name}: reconcile_after needs reconcile")
-        if reconcile is not None and not accepts(reconcile, (None, None), {}):
+        if reconcile is not None and not accepts(reconcile, args=(None, None), kwargs={}):
             raise ConfigError(f"{name}: reconcile must be a function that takes the context and the payload")
         reconciler = None if reconcile is None else Reconciler(reconcile, checked_after_ms(reconcile_after), atomic)
         if process:

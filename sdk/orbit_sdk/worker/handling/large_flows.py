@@ -69,7 +69,7 @@ def expanded(flow: Mapping[str, Any]) -> Any:
     """Return the ordinary form of a flow that may be short."""
 
     def expand(task: Sequence[Any]) -> dict[str, Any]:
-        index, args, *members = task
+        index, args, *members = task  # `members` is empty or has one dictionary, so `dict(*members)` suits both.
         return {**flow["templates"][index], "args": args, **dict(*members)}
 
     return _with_tasks(flow["short"], expand) if "short" in flow else flow

@@ -146,7 +146,7 @@ class EventLog:
         """Print an event as text or JSON, unless the program's logging setup hides its level."""
         # People and scripts wait for the line of "started", so only a level on Orbit's own loggers can hide it.
         threshold = _own_level() if event == "started" else configured_level()
-        if level < threshold or level <= logger.manager.disable:
+        if level < threshold or level <= logger.manager.disable:  # `logging.disable()` sets the latter.
             return
         if self.as_json:
             if event in ("stalled", "process_silent"):  # The fields alone do not give the remedy.

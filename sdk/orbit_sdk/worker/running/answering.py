@@ -78,7 +78,8 @@ def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context)
     if handler is None or reconciler is None or inquiry.kind != reconciler.kind:
         option = "atomic" if inquiry.kind == "ATOMIC" else "reconcile"
         raise ConfigError(f"on this worker, {context.task.handler} does not have the option {option}")
-    # `checked_payload` would raise Fail for an invalid payload, and that would count as the answer FAILED.
+    # This converts the payload to its annotated type. It avoids `handler.checked_payload`, which raises Fail for an
+    # invalid payload. That would count as the answer FAILED, although it says nothing about the work.
     payload = context.task.payload if handler.reader is None else handler.reader(context.task.payload)
     return partial(reconciler.function, context, payload)
 

@@ -116,7 +116,8 @@ class Child:
         3. It calls the job's overseer, if the child has set one.
 
         The child is killed if it outlasts its timeout, or if its overseer says so. It is also killed soon after its
-        lease is lost, unless the attempt may outlive its lease and the server lets it continue.
+        lease is lost. The exception is a Celery task that is not safe to repeat (`outlives_lease`): it may continue
+        without a lease, until the server says that it must stop.
         """
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent_cancel_reason: str | None = None

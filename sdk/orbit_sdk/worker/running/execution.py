@@ -41,7 +41,8 @@ def execute(
 
 def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     writer.set(context._write_log)  # `TaskLogHandler` copies log records to the task's log through this.
-    # After a restore from a backup, this marks the attempt's submissions as possible repeats.
+    # This lets the client see which attempt is submitting. If Orbit was restored from a backup, the attempt may be a
+    # repeat, and the client then marks its submissions as possible repeats too.
     attempt_scope.begin(context.fencing_token, context.task.origin)
     # The client logs a warning through this if the handler occupies its slot while it waits for another task.
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -124,6 +125,7 @@ class _Ending:
         """Announce the outcome of an attempt that `error` ends, and return its report."""
         asked_to_stop = self.context.cancelled
         report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
+        # The context has these two flags from the task's option `retry_on`, or from a step that has used up its tries.
         if not self.context._may_retry:
             report = replace(report, retryable=False)
         elif self.context._retry_requested and report.outcome == "FAILED":

@@ -1,6 +1,13 @@
 """Gives each inquiry a thread, so that a reconcile function that hangs takes no slot and delays no other task.
 
 An *inquiry* is Orbit's question whether the work of an UNKNOWN task took effect. `answering.py` finds the answer.
+
+An async reconcile function must run in the same event loop as its task, because async HTTP or database clients work
+only in the loop in which they have connected. A worker has up to three loops:
+
+- The connection's loop talks to Orbit, and runs none of the program's code.
+- The `CoroutineLoop` runs coroutine handlers.
+- The *lasting loop* runs async Django tasks. Each has a thread, but all share this loop for the life of the process.
 """
 
 import asyncio
@@ -25,7 +32,7 @@ CALLS_PER_HANDLER_MAX = 16
 
 
 class InquiryThreads:
-    """Runs the inquiries that the worker has accepted, and calls `on_answer` whenever an answer is ready to be sent.
+    """Runs the inquiries that the worker has taken on, and calls `on_answer` whenever an answer is ready to be sent.
 
     It belongs to the connection's event loop.
     """
@@ -48,21 +55,31 @@ class InquiryThreads:
         self._running: set[Inquiry] = set()
 
     def start_taken(self) -> None:
-        """Start a thread for each inquiry that the worker has accepted since the last call."""
+        """Start a thread for each inquiry that the worker has taken on since the last call."""
         while self._inquiries.taken:
             self._start(self._inquiries.taken.popleft())
 
     def _start(self, inquiry: Inquiry) -> None:
-        for member, limit in (("task_id", CALLS_PER_TASK_MAX), ("handler", CALLS_PER_HANDLER_MAX)):
-            running_calls = sum(other.task[member] == inquiry.task[member] for other in self._running)
-            if running_calls >= limit:
-                self._decline(inquiry, "RECONCILE_STUCK", f"{limit} earlier calls of the function have not returned")
-                return
+        """Start the inquiry's thread, or decline the inquiry if too many earlier calls are still running."""
+        limit = self._reached_limit(inquiry)
+        if limit is not None:
+            self._decline(inquiry, "RECONCILE_STUCK", f"{limit} earlier calls of the function have not returned")
+            return
         self._running.add(inquiry)
         try:
             threading.Thread(target=self._call, args=(inquiry,), name="orbit-reconcile", daemon=True).start()
         except RuntimeError as error:
             self._decline(inquiry, "THREAD_NOT_STARTED", f"the thread for the function did not start: {error}")
+
+    def _reached_limit(self, inquiry: Inquiry) -> int | None:
+        """Return the limit that the running calls for this task or its handler have reached, or None."""
+        calls_for_task = sum(other.task["task_id"] == inquiry.task["task_id"] for other in self._running)
+        if calls_for_task >= CALLS_PER_TASK_MAX:
+            return CALLS_PER_TASK_MAX
+        calls_for_handler = sum(other.task["handler"] == inquiry.task["handler"] for other in self._running)
+        if calls_for_handler >= CALLS_PER_HANDLER_MAX:
+            return CALLS_PER_HANDLER_MAX
+        return None
 
     def _decline(self, inquiry: Inquiry, code: str, message: str) -> None:
         """Answer without calling the function. The task stays UNKNOWN."""
@@ -77,9 +94,7 @@ class InquiryThreads:
 
     def _call(self, inquiry: Inquiry) -> None:
         handler = self._handlers.get(inquiry.task["handler"], inquiry.task["handler_version"])
-        # An async reconcile function runs in the same event loop as its task, because the program's clients are bound
-        # to that loop. Coroutine handlers run in `self._coroutines`. Async Django tasks run in another event loop,
-        # which is called the *lasting loop*.
+        # If the reconcile function is async, `find_answer` passes its awaitable to `wait`. Choose the loop for that.
         is_coroutine = handler is not None and handler.run_in is RunIn.COROUTINE
         wait: Callable[[Awaitable[object], OfferedTask], object]
         if is_in_a_django_project() and not is_coroutine:
@@ -93,7 +108,10 @@ class InquiryThreads:
                 self._loop.call_soon_threadsafe(self._end, inquiry, answer)
 
     def _wait_in_coroutine_loop(self, inquiry: Inquiry, awaitable: Awaitable[object], _task: OfferedTask) -> object:
-        """Await `awaitable` in the event loop of coroutine handlers, and block until it has ended."""
+        """Await an async reconcile function in the event loop of coroutine handlers, and block until it has ended.
+
+        `find_answer` also passes the task, which only `wait_in_lasting_loop` needs.
+        """
         outcome: Future[object] = Future()
 
         async def call() -> None:
@@ -104,5 +122,6 @@ class InquiryThreads:
                 except BaseException as error:
                     outcome.set_exception(error)
 
+        # `submit` starts the coroutine loop on first use, without a lock. So only the connection's loop may call it.
         self._loop.call_soon_threadsafe(lambda: self._coroutines.submit(inquiry.inquiry_id, call()))
         return outcome.result()

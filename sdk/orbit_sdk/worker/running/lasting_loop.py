@@ -159,6 +159,7 @@ class _LastingLoop:
         history = self._histories[name]
         if not history.is_blocking or history.keeps_connections:
             return False
+        # `keeps_connections` is set only when an attempt ends, so look at the task's running attempts too.
         return not any(run.name == name and run.has_connections() for run in self._runs.copy())
 
     def _start(self) -> asyncio.AbstractEventLoop:

@@ -257,6 +257,7 @@ class Pool:
                 return
             except NotStarted as error:
                 future.set_exception(error)
+                # A child that starts on demand has a task waiting for it, whose report gives the error instead.
                 if self._options.size and not self._is_closed:
                     logger.error("a child process did not start: %s", error)
         with self._lock:

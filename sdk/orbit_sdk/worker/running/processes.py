@@ -3,10 +3,12 @@
 The worker sends a `Job` (one attempt), then `(cancel_reason, lease_ends_at, credentials)` whenever one of those
 changes, and None to make the child exit. The child sends "ready" once. For each job, it sends any log lines, progress
 and `SetOverseer` messages, an `Outcome`, perhaps `Spent`, and last the `Report`. `children.py` is the other side.
+`SetOverseer` gives the worker a function that decides when to kill the child, such as at a time limit.
 
 The child watches the job's lease itself, in case its worker is frozen. When the lease expires, the child cancels the
-handler, and kills its own process KILL_SECONDS later. For a job with `outlives_lease`, the child leaves the stopping to
-the worker, and kills itself only if the worker stays silent for FROZEN_SECONDS.
+handler, and kills its own process KILL_SECONDS later. A job with `outlives_lease` is a Celery task that is not safe to
+repeat, and so should not be killed halfway. The child then leaves the stopping to the worker, and kills itself only if
+the worker stays silent for FROZEN_SECONDS.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
 """

@@ -74,7 +74,7 @@ class Attempt:
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
     has_timed_out: bool = False  # It ran for longer than its timeout.
     expired: bool = False  # The lease expired by the worker's clock. The server may still renew it.
-    lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
+    lost: bool = False  # The lease is lost for certain. For the server, the attempt has ended before its handler.
 
     # The next three are for a Celery task that is not safe to repeat. Stopping it would leave its work half done.
     # `ActiveAttempts` sets the first two when the handler starts.
@@ -83,8 +83,9 @@ class Attempt:
     must_stop: bool = False  # The server has refused a renewal, and has not allowed the handler to continue.
 
     # What is known about the steps with `once=True`, in case the lease is lost.
-    open_step: str | None = None  # The latest one that has begun. Its result is sent even without a lease.
-    has_reconciled_step: bool = False  # One has a reconcile function, which must not be asked while the handler runs.
+    open_step: str | None = None  # The latest such step that has begun. Its result is sent even without a lease.
+    # Such a step has a reconcile function. That function must not be called while the handler may still do the work.
+    has_reconciled_step: bool = False
 
     def __post_init__(self) -> None:
         self.lease_item = f'{{"attempt_id":"{self.attempt_id}","fencing_token":"{self.fencing_token}"}}'

@@ -20,9 +20,9 @@ _OTHER_HOOKS = ("before_send_transaction", "before_send_span", "before_send_log"
 _OWN_TABLES = ("orbit_outbox_", "orbit_celery_")  # the prefixes of Orbit's tables in the project's database
 # The attribute that marks an exception as already sent.
 _SENT = "_orbit_sent_to_sentry"
-# The program chooses the keys and values in these members.
+# The members of an item in which the program chooses the keys too. Both their keys and their values are masked.
 _DATA = {"attributes", "data", "extra", "params", "request", "tags", "user"}
-# Sentry needs these as they are, even if an argument happens to be "error" or 2027.
+# These members are never masked. Sentry needs them as they are, even if an argument happens to be "error" or 2027.
 _STRUCTURE = {
     *("event_id", "trace_id", "span_id", "parent_span_id", "timestamp", "start_timestamp", "type", "level", "status"),
     *("severity_text", "platform", "sdk", "modules", "release", "environment", "_meta", "profile"),

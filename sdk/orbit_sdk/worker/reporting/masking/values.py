@@ -100,6 +100,7 @@ def _secret_part(payload: object) -> object:
     match payload:
         case {"celery": {"reference": str()}, **arguments}:  # A Celery task's name and ID are in the member "celery".
             payload = arguments
+    # The payload of a function's call has `args` and `kwargs`, and no members other than _CALL_MEMBERS.
     if isinstance(payload, dict) and {"args", "kwargs"} <= payload.keys() <= _CALL_MEMBERS:
         return [payload["args"], payload["kwargs"]]
     return payload
@@ -110,6 +111,7 @@ def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
     if id(value) in within or isinstance(value, bool | None):
         return
     if isinstance(value, dict):
+        # A key is masked only if it does not look like the name of a field.
         yield from (key for key in map(text_of, dict.keys(value)) if not _FIELD_NAME.fullmatch(key))
         yield from values_in(list(value.values()), (*within, id(value)))
     elif isinstance(value, list | tuple | set | frozenset):

@@ -440,8 +440,7 @@ class Store:
             queue.drop_ended_holds(now)
         for task in self.tasks.values():
             if task.state is TaskState.SCHEDULED and task.available_at <= now and task.is_placeholder:
-                # A placeholder must never start, so it is canceled when it would become ready.
-                self.move(task, TaskState.CANCELED)
+                self.move(task, TaskState.CANCELED)  # A placeholder must never start.
             elif task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
         wake_heads(self.tasks, now)  # The new head of each sequence gets its own start time back.

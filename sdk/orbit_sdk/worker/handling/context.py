@@ -428,8 +428,7 @@ class Context:
         """
         child_key = self._child_keys.next_key(self.task.task_id, key, self._steps)
         if self._steps is not None:
-            # If the task has caught a step's exception, record it first. A later attempt then gets the same exception,
-            # and so publishes the same child.
+            # Record any step's exception that the task has caught, so that a later attempt takes the same path.
             drive(self._steps.move_on(), perform)
         return self._publish(child_key, build_child(self, handler, payload, options), is_numbered=key is None)
 

@@ -120,9 +120,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     # -- Lists, paged by primary key (see `lists/paging.py`)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        titled = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
+        context = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
         self._drop_blank_filters(request)
-        return super().changelist_view(request, titled)
+        return super().changelist_view(request, context)
 
     def _drop_blank_filters(self, request: HttpRequest) -> None:
         """Removes empty filters from the query string. Without JavaScript, the filter form also sends those."""
@@ -297,23 +297,23 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def action_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
         """GET shows the confirmation form. POST performs the action, unless it only asks for a preview."""
-        chosen = next((offered for offered in self.object_actions if offered.name == action), None)
-        if chosen is None:
+        admin_action = next((candidate for candidate in self.object_actions if candidate.name == action), None)
+        if admin_action is None:
             raise Http404
-        self.authorize(request, chosen.right)
+        self.authorize(request, admin_action.right)
         target = self.get_object(request, object_id)
         if target is None:
             messages.warning(request, _("This object no longer exists."))
             return redirect(self.address("changelist"))
-        if not chosen.is_allowed_for(operator_of_request(request)):
+        if not admin_action.is_allowed_for(operator_of_request(request)):
             raise PermissionDenied
         if request.method == "POST":
-            form = self.build_form(request, chosen, data=request.POST, target=target)
+            form = self.build_form(request, admin_action, data=request.POST, target=target)
         else:
-            form = self._fresh_form(request, chosen, target)
+            form = self._fresh_form(request, admin_action, target)
         if form.is_valid() and "preview" not in request.POST:
-            return self._act(request, chosen, form)
-        return self._action_page(request, chosen, form)
+            return self._act(request, admin_action, form)
+        return self._action_page(request, admin_action, form)
 
     def build_form(self, request: HttpRequest, action: AdminAction, **arguments: Any) -> ActionForm:
         """Creates the form of an object's action. Override it for a form that depends on the user."""

@@ -41,13 +41,13 @@ class CreatingAdmin(OrbitModelAdmin):
 
     def create_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """GET shows the form, with initial values from the query string. POST creates, unless it asks for a preview."""
-        chosen = next((offered for offered in self.create_actions if offered.name == action), None)
-        if chosen is None:
+        admin_action = next((candidate for candidate in self.create_actions if candidate.name == action), None)
+        if admin_action is None:
             raise Http404
         self.authorize(request)  # This requires the permission to view the model.
-        if not chosen.is_allowed_for(operator_of_request(request)):
+        if not admin_action.is_allowed_for(operator_of_request(request)):
             raise PermissionDenied
-        form_class: Any = chosen.form
+        form_class: Any = admin_action.form
         if request.method == "POST":
             form = form_class(request.POST, request=request)
         else:
@@ -55,8 +55,8 @@ class CreatingAdmin(OrbitModelAdmin):
             initial = {name: value for name, value in request.GET.items() if name not in ("key", "seen")}
             form = form_class(initial=initial, request=request)
         if form.is_valid() and "preview" not in request.POST:
-            return self._create(request, chosen, form)
-        return self._create_page(request, chosen, form)
+            return self._create(request, admin_action, form)
+        return self._create_page(request, admin_action, form)
 
     def _create(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
         try:

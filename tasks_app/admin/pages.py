@@ -52,9 +52,9 @@ class ResourceKeyAdmin(OrbitModelAdmin):
 
     def panel(self, target: models.ResourceKey, operator: Operator) -> dict[str, Any]:
         holders = models.Task.objects.filter(resource=target, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
-        listed = calls.with_payload_start(holders, may_read=operator.may(Right.READ_PAYLOAD))
-        shown = listed.select_related("queue", "handler")[:HOLDERS_SHOWN_MAX]
-        return {"holders": calls.with_calls(shown), "holder_count": holders.count()}
+        with_payloads = calls.with_payload_start(holders, may_read=operator.may(Right.READ_PAYLOAD))
+        first_holders = with_payloads.select_related("queue", "handler")[:HOLDERS_SHOWN_MAX]
+        return {"holders": calls.with_calls(first_holders), "holder_count": holders.count()}
 
 
 @admin.register(models.EventHead)

@@ -98,21 +98,21 @@ def short_duration(ms: float) -> str:
     return f"{ms:.0f} ms"
 
 
-def _throughput_chart(found: Overview) -> dict[str, Any]:
+def _throughput_chart(overview: Overview) -> dict[str, Any]:
     series = [
-        Series(name, str(COUNTS[event]), kind, [figures.count_of(event) for _at, figures in found.points])
+        Series(name, str(COUNTS[event]), kind, [figures.count_of(event) for _at, figures in overview.points])
         for name, kind, event in _THROUGHPUT_SERIES
     ]
-    return _chart("throughput", _("Throughput"), _UNITS[found.period.span_seconds], found, series)
+    return _chart("throughput", _("Throughput"), _UNITS[overview.period.span_seconds], overview, series)
 
 
-def _wait_chart(found: Overview) -> dict[str, Any]:
+def _wait_chart(overview: Overview) -> dict[str, Any]:
     series = []
     for percent, label in ((50, _("Median (p50)")), (95, _("95th percentile (p95)"))):
-        values = [figures.waited_ms(percent) for _at, figures in found.points]
+        values = [figures.waited_ms(percent) for _at, figures in overview.points]
         series.append(Series(f"p{percent}", str(label), "line", values, [wait_text(value) for value in values]))
     ticks = _ticks_around([value for line in series for value in line.values if value is not None])
-    return _chart("wait", _("Queue wait"), _("Time from due to started, estimated"), found, series, logTicks=ticks)
+    return _chart("wait", _("Queue wait"), _("Time from due to started, estimated"), overview, series, logTicks=ticks)
 
 
 def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
@@ -129,12 +129,12 @@ def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
 
 
 def _chart(
-    name: str, title: StrOrPromise, subtitle: StrOrPromise, found: Overview, series: list[Series], **options: Any
+    name: str, title: StrOrPromise, subtitle: StrOrPromise, overview: Overview, series: list[Series], **options: Any
 ) -> dict[str, Any]:
     data = {
-        "times": [_wall_clock_ms(at) for at, _figures in found.points],
+        "times": [_wall_clock_ms(at) for at, _figures in overview.points],
         "zone": timezone.get_current_timezone_name(),
-        "intervalMs": found.period.span_seconds * 1000,
+        "intervalMs": overview.period.span_seconds * 1000,
         "series": [asdict(plotted) for plotted in series],
         **options,
     }

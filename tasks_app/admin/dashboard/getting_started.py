@@ -65,9 +65,9 @@ def steps(request: HttpRequest) -> list[Step]:
     operator = operator_of_request(request)
     if not request.user.has_perm("tasks_app.view_queue") or not is_new(operator):
         return []
-    found = _steps_of(operator)
-    upcoming = next((step for step in found if not step.is_done), None)
-    return [replace(step, is_next=step is upcoming) for step in found]
+    checklist = _steps_of(operator)
+    upcoming = next((step for step in checklist if not step.is_done), None)
+    return [replace(step, is_next=step is upcoming) for step in checklist]
 
 
 def _steps_of(operator: Operator) -> list[Step]:
@@ -82,8 +82,8 @@ def _steps_of(operator: Operator) -> list[Step]:
         # An operator who is restricted to some applications gets no link to add an application or a namespace.
         if not operator.may(right) or (right is Right.CREATE_TENANTS and is_restricted):
             return None
-        values = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
-        return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(values)}"
+        query = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
+        return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(query)}"
 
     *setup, worker, task = [
         Step(
@@ -159,11 +159,11 @@ def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | N
     If a queue has unfinished tasks, the steps are about that queue. Otherwise they continue from the object that was
     added last. For example, if that is a namespace, the result is its application, the namespace, and no queue.
     """
-    own = operator.application_ids
-    application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", own).first()
-    namespace = filter_by_tenants(Namespace.objects.order_by("-pk"), "application_id", own).first()
+    application_ids = operator.application_ids
+    application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", application_ids).first()
+    namespace = filter_by_tenants(Namespace.objects.order_by("-pk"), "application_id", application_ids).first()
     queue = _queues_of(operator).order_by("-unfinished", "-pk").first()
-    newest_id = max((found.pk for found in (application, namespace, queue) if found), default=None)  # IDs sort by time
+    newest_id = max((row.pk for row in (application, namespace, queue) if row), default=None)  # IDs sort by time
     if queue and (queue.unfinished or queue.pk == newest_id):
         return queue.namespace.application, queue.namespace, queue
     if namespace and namespace.pk == newest_id:
@@ -180,12 +180,12 @@ def next_page(operator: Operator, model: type[Model], new_id: str) -> str:
 
 def is_new(operator: Operator) -> bool:
     """Whether no task of the operator's tenants has started or ended yet."""
-    found = _queues_of(operator).values_list("queue_id", "namespace_id", "unfinished")[: NEW_INSTALLATION_MAX + 1]
-    unfinished = {queue_id: count for queue_id, _namespace_id, count in found}
-    total = sum(unfinished.values())
-    if max(len(unfinished), total) > NEW_INSTALLATION_MAX:  # It is in use, so its tasks need not be searched.
+    queues = _queues_of(operator).values_list("queue_id", "namespace_id", "unfinished")[: NEW_INSTALLATION_MAX + 1]
+    unfinished_by_queue = {queue_id: count for queue_id, _namespace_id, count in queues}
+    total = sum(unfinished_by_queue.values())
+    if max(len(unfinished_by_queue), total) > NEW_INSTALLATION_MAX:  # It is in use, so its tasks need not be searched.
         return False
-    tasks = Task.objects.filter(queue_id__in=list(unfinished))
+    tasks = Task.objects.filter(queue_id__in=list(unfinished_by_queue))
     if tasks.filter(state__in=_PAST_WAITING).exists():
         return False
     # A scheduled task with an attempt has started before, and now waits to run again.
@@ -193,7 +193,7 @@ def is_new(operator: Operator) -> bool:
         return False
     # If there is no task at all, retention may have deleted earlier ones. An event feed with a position above 0 shows
     # that its namespace has had tasks.
-    namespace_ids = {namespace_id for _queue_id, namespace_id, _count in found}
+    namespace_ids = {namespace_id for _queue_id, namespace_id, _count in queues}
     return total > 0 or not EventHead.objects.filter(namespace_id__in=namespace_ids, position__gt=0).exists()
 
 

@@ -65,7 +65,7 @@ class Stat:
 def overview(request: HttpRequest) -> dict[str, Any]:
     """Returns the context for the query parameters `period`, `by`, `page`, and `application` or `queue`."""
     selection = _selection(request)
-    found = throughput.overview(
+    report = throughput.overview(
         selection.period,
         by=selection.by,
         tenants=application_ids(request),
@@ -80,9 +80,9 @@ def overview(request: HttpRequest) -> dict[str, Any]:
         "scope": str(selection.scope or ""),
         "scope_is_missing": wants_scope and selection.scope is None,
         "all_address": replace(selection, by="application", scope=None).address(),
-        "stats": [*_current_stats(request, selection), *_period_stats(selection, found.total)],
-        "charts": charts(found),
-        "breakdown": _breakdown(selection, found.lines, request.GET.get("page")),
+        "stats": [*_current_stats(request, selection), *_period_stats(selection, report.total)],
+        "charts": charts(report),
+        "breakdown": _breakdown(selection, report.lines, request.GET.get("page")),
     }
 
 

@@ -44,14 +44,14 @@ def report(tenants: Tenants) -> Report | None:
     """Returns the report, or None unless the user may see every tenant, because the tables hold the rows of all."""
     if not covers_every_tenant(tenants):
         return None
-    found: Report | None = cache.get_or_set(_CACHE_KEY, _measure, CACHE_SECONDS)
-    return found
+    cached_report: Report | None = cache.get_or_set(_CACHE_KEY, _measure, CACHE_SECONDS)
+    return cached_report
 
 
 def overdue_cleanup(tenants: Tenants) -> AttentionSummary:
     """Counts the kinds of data with rows that should have been deleted a day ago, for the "Overdue cleanup" tile."""
-    found = report(tenants)
-    return AttentionSummary(found.kinds_behind if found else 0, oldest_at=None)
+    space_report = report(tenants)
+    return AttentionSummary(space_report.kinds_behind if space_report else 0, oldest_at=None)
 
 
 def covers_every_tenant(tenants: Tenants) -> bool:

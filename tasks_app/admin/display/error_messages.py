@@ -101,12 +101,12 @@ def explain(error: OrbitError) -> str:
 
 def translate(message: str) -> str:
     """Translates a domain error message, or returns it unchanged if it has no translation."""
-    whole = gettext(message)
-    if whole != message:
-        return whole
+    translation = gettext(message)
+    if translation != message:
+        return translation
     for sentence, pattern in _PATTERNS.items():
-        if found := pattern.fullmatch(message):
-            return gettext(sentence) % {name: _shown(name, part) for name, part in found.groupdict().items()}
+        if match := pattern.fullmatch(message):
+            return gettext(sentence) % {name: _shown(name, part) for name, part in match.groupdict().items()}
     return message
 
 

@@ -20,21 +20,21 @@ _TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"}) 
 
 def unmarked(tokens: list[str]) -> list[str]:
     """Returns the tokens without marks. Each object is rewritten when it ends, so those inside it are done first."""
-    shown: list[str] = []
-    starts: list[int] = []  # where in `shown` each open object begins
+    output: list[str] = []
+    starts: list[int] = []  # where in `output` each open object begins
     for piece in tokens:
         if piece == "{":
-            starts.append(len(shown))
+            starts.append(len(output))
         if piece == "}" and starts:
             start = starts.pop()
             # A mark is replaced by its value. Any other object stays, and gets its closing brace.
-            shown[start:] = _value_in(shown[start:]) or [*shown[start:], piece]
+            output[start:] = _value_in(output[start:]) or [*output[start:], piece]
         else:
             decimal = _MARKED_DECIMAL.fullmatch(piece)
-            shown.append("".join(decimal.groups("")) if decimal else piece)
+            output.append("".join(decimal.groups("")) if decimal else piece)
     for start in reversed(starts):  # The document was cut off inside these objects.
-        shown[start:] = _value_in(shown[start:]) or shown[start:]
-    return shown
+        output[start:] = _value_in(output[start:]) or output[start:]
+    return output
 
 
 def _value_in(tokens: list[str]) -> list[str] | None:

@@ -80,11 +80,11 @@ class ActionForm(forms.Form):
     def has_advanced_errors(self) -> bool:
         return any(name in self.errors for name in self.advanced)
 
-    def _in_rows(self, shown: list[forms.BoundField]) -> list[list[forms.BoundField]]:
+    def _in_rows(self, bound_fields: list[forms.BoundField]) -> list[list[forms.BoundField]]:
         """Puts the fields of each `side_by_side` group into one row, and every other field into its own."""
         row_of = {name: group[0] for group in self.side_by_side for name in group}
         rows: dict[str, list[forms.BoundField]] = {}
-        for bound in shown:
+        for bound in bound_fields:
             rows.setdefault(row_of.get(bound.name, bound.name), []).append(bound)
         return list(rows.values())
 

@@ -51,8 +51,8 @@ def mark_conflicts(merged: ActionForm, *, stale: ActionForm, current: ActionForm
 
 def _differing_from_shown(form: ActionForm, stale: ActionForm) -> set[str]:
     """Returns the names of the fields of `form` whose value is not the one that `stale` was rendered with."""
-    shown = stale.cleaned_data["shown"].split()
-    return {field.name for field in form.visible_fields() if _digest(field) not in shown}
+    rendered_digests = stale.cleaned_data["shown"].split()
+    return {field.name for field in form.visible_fields() if _digest(field) not in rendered_digests}
 
 
 def _digest(field: forms.BoundField) -> str:

@@ -77,17 +77,17 @@ def value_of_named(term: str) -> str | None:
     return named[2] if named else None
 
 
-def _literals(typed: str) -> list[str]:
+def _literals(search_value: str) -> list[str]:
     """Returns the JSON texts that a typed value can stand for. Quotes limit it to strings."""
-    quoted = _QUOTED.fullmatch(typed)
-    text = quoted[2] if quoted else typed
+    quoted = _QUOTED.fullmatch(search_value)
+    text = quoted[2] if quoted else search_value
     literals = _strings(text)
     if _UUID.fullmatch(text):
         literals += _strings(text.replace("-", ""))  # as Celery writes it
-    elif _NUMBER.fullmatch(typed):
-        literals.append(typed)
-    elif typed.lower() in _CONSTANTS:
-        literals.append(_CONSTANTS[typed.lower()])
+    elif _NUMBER.fullmatch(search_value):
+        literals.append(search_value)
+    elif search_value.lower() in _CONSTANTS:
+        literals.append(_CONSTANTS[search_value.lower()])
     return literals
 
 

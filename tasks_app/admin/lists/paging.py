@@ -145,10 +145,10 @@ class KeysetChangeList(ChangeList):
 
     def get_filters_params(self, params: Any = None) -> Any:
         """Returns the query parameters that are filters. It leaves out those for paging and for the search mode."""
-        found = super().get_filters_params(params)
+        filter_params = super().get_filters_params(params)
         for name in (AFTER, BEFORE, OLDEST, SEARCH_MODE):
-            found.pop(name, None)
-        return found
+            filter_params.pop(name, None)
+        return filter_params
 
     def get_filters(self, request: HttpRequest) -> Any:
         """Builds the filters as Django does, but refuses field lookups that could cause a database error."""
@@ -211,8 +211,8 @@ class KeysetChangeList(ChangeList):
             if spec is None or any(value.strip() for value in values):
                 title = spec.title if spec else _lookup_title(self.model, name)
                 labels = _choice_labels(spec)
-                shown = ", ".join(str(labels.get(value, value)) for value in values)
-                active.append((capfirst(title), shown, self.get_query_string({name: None})))
+                value_text = ", ".join(str(labels.get(value, value)) for value in values)
+                active.append((capfirst(title), value_text, self.get_query_string({name: None})))
         return active
 
     @cached_property
@@ -264,9 +264,9 @@ class KeysetChangeList(ChangeList):
         # A list without candidates needs one try, and `_window` ignores its count of 0.
         candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
         for candidate_count in candidate_counts:
-            found, boundary = self._window(request, cursor, candidate_count, ascending=ascending)
+            matches, boundary = self._window(request, cursor, candidate_count, ascending=ascending)
             # `page_rows` chooses the columns to load. The extra row reveals whether another page follows.
-            rows = list(self.model_admin.page_rows(request, found)[: size + 1])
+            rows = list(self.model_admin.page_rows(request, matches)[: size + 1])
             if len(rows) > size:
                 return _Page(rows[:size], resume_at=getattr(rows[size - 1], key))
             if boundary is None:
@@ -293,12 +293,12 @@ class KeysetChangeList(ChangeList):
         """Yields `columns` and the key of every matching row, oldest first. Each query reads a bounded range."""
         key, size, cursor = self.model_admin.keyset, size or BATCH_ROWS, None
         while True:
-            found, boundary = self._window(request, cursor, CANDIDATES_MAX, ascending=True)
-            found = found.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
-            rest = found
-            while rows := list(rest[:size]):
+            matches, boundary = self._window(request, cursor, CANDIDATES_MAX, ascending=True)
+            matches = matches.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
+            unread = matches
+            while rows := list(unread[:size]):
                 # The next key is read before the rows are yielded, because the caller may change them.
-                rest = found.filter(**{f"{key}__gt": rows[-1][key]})
+                unread = matches.filter(**{f"{key}__gt": rows[-1][key]})
                 is_last = len(rows) < size
                 yield rows
                 if is_last:
@@ -324,11 +324,11 @@ class KeysetChangeList(ChangeList):
         order = key if ascending else f"-{key}"
         if scan.candidates is not None:
             keys = scan.candidates.after(cursor, ascending, candidate_count)
-            listed = using_index(self.queryset.filter(**{f"{key}__in": keys}).order_by(order), PRIMARY)
+            matching_candidates = using_index(self.queryset.filter(**{f"{key}__in": keys}).order_by(order), PRIMARY)
             may_have_more = len(keys) == candidate_count
-            return listed, keys[-1] if may_have_more else None
-        beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
-        window = Q() if cursor is None else Q((beyond, cursor))
+            return matching_candidates, keys[-1] if may_have_more else None
+        past_cursor, up_to_boundary = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
+        window = Q() if cursor is None else Q((past_cursor, cursor))
         boundary, index, scope = None, None, Q()
         if not scan.is_indexed or scan.search_in_range:
             scanned = self.model_admin.scanned(request, self.root_queryset)
@@ -339,12 +339,12 @@ class KeysetChangeList(ChangeList):
             boundary = _scan_boundary(scan.narrowed, window & scan.key_range, key, ascending=ascending)
             index = scan.narrowed.index
         if boundary is not None:
-            window &= Q((within, boundary))
-        found = self.queryset
+            window &= Q((up_to_boundary, boundary))
+        matches = self.queryset
         if scan.search_in_range and scan.unsearched is not None:
             lowest, highest = (cursor, boundary) if ascending else (boundary, cursor)
-            found = scan.unsearched.filter(scan.search_in_range(lowest, highest))
-        return using_index(found.filter(scope, window).order_by(order), index), boundary
+            matches = scan.unsearched.filter(scan.search_in_range(lowest, highest))
+        return using_index(matches.filter(scope, window).order_by(order), index), boundary
 
     def _cursor(self, request: HttpRequest, name: str) -> Any | None:
         """Returns the key in the URL parameter `name`, if any. Raises IncorrectLookupParameters if it is invalid."""
@@ -371,16 +371,16 @@ class UnpagedChangeList(KeysetChangeList):
 
 def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
     """Returns the key at which a scan of `SCANNED_ROWS_MAX` rows ends, or None if there are fewer rows."""
-    order, within = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")
+    order, up_to = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")
     rows = using_index(scanned.rows, scanned.index).filter(scanned.scope, key_range)
     keys = rows.order_by(order).values_list(key, flat=True)
-    last = slice(SCANNED_ROWS_MAX - 1, SCANNED_ROWS_MAX)
+    last_scanned_row = slice(SCANNED_ROWS_MAX - 1, SCANNED_ROWS_MAX)
     # The database has to sort the keys of all parts together. If one part alone reaches the limit at some key, the
     # boundary cannot lie beyond that key. Cutting the range there first keeps the sort small.
     for part in scanned.parts:
-        if (part_boundary := keys.filter(part)[last].first()) is not None:
-            keys = keys.filter(Q((within, part_boundary)))
-    boundary: Any = keys[last].first()
+        if (part_boundary := keys.filter(part)[last_scanned_row].first()) is not None:
+            keys = keys.filter(Q((up_to, part_boundary)))
+    boundary: Any = keys[last_scanned_row].first()
     if scanned.has_other_tenants and is_id(boundary):
         # The boundary appears in links, so it must not be another tenant's ID.
         # It keeps its time, and its random part becomes the last value in the direction of the scan.

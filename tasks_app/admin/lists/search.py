@@ -136,11 +136,11 @@ def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
     keys: list[Any] = []
     broad: list[Q] = []
     for condition in conditions:
-        found = few_values(model._default_manager.filter(condition), "pk")
-        if found is None:
+        matching_keys = few_values(model._default_manager.filter(condition), "pk")
+        if matching_keys is None:
             broad.append(condition)
         else:
-            keys += found
+            keys += matching_keys
     # The lookups covered every tenant. If `visible` is filtered, the keys outside it are dropped, because otherwise the
     # search mode that the page names would reveal that another tenant has a match.
     if keys and visible.query.where:
@@ -158,8 +158,8 @@ def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
 def span_of(rows: QuerySet[Any]) -> tuple[Any, Any] | None:
     """Returns the lowest and highest primary key, so that a scan starts at a match. None if there are too many rows."""
     limited = rows.order_by().only("pk")[: SPAN_ROWS_MAX + 1]
-    found = limited.aggregate(count=Count("pk"), lowest=Min("pk"), highest=Max("pk"))
-    return (found["lowest"], found["highest"]) if 0 < found["count"] <= SPAN_ROWS_MAX else None
+    totals = limited.aggregate(count=Count("pk"), lowest=Min("pk"), highest=Max("pk"))
+    return (totals["lowest"], totals["highest"]) if 0 < totals["count"] <= SPAN_ROWS_MAX else None
 
 
 def few_values(rows: QuerySet[Any], column: str) -> list[Any] | None:

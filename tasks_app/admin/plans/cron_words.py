@@ -119,13 +119,13 @@ def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: 
         # The index can wrap around, because Sunday is both 0 and 7.
         return str(names[index % len(names)]) if 0 <= index <= len(names) else None
 
-    found: list[str] = []
+    phrases: list[str] = []
     for piece in field.split(","):
         ends = [name(code) for code in piece.split("-")]
         if len(ends) > 2 or None in ends:
             return _joined(field)
-        found.append(" – ".join(str(end) for end in ends))
-    return _(", ").join(found)
+        phrases.append(" – ".join(str(end) for end in ends))
+    return _(", ").join(phrases)
 
 
 def _joined(field: str) -> str:

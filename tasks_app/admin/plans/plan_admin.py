@@ -278,8 +278,8 @@ def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str |
     The state is None if the firing created no task, or if retention has deleted the task.
     """
     task_ids = [firing.task_id for firing in firings if firing.task_id]
-    shown = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
-    tasks = list(Task.objects.filter(pk__in=task_ids).only(*shown))
+    badge_columns = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
+    tasks = list(Task.objects.filter(pk__in=task_ids).only(*badge_columns))
     suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
     states = {task.pk: state_badge(task, is_suspended=task.pk in suspended) for task in tasks}
     return [(firing, states.get(firing.task_id or ""), _refusal(firing)) for firing in firings]

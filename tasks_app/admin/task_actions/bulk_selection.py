@@ -232,20 +232,22 @@ class BulkSelectionPages(OrbitModelAdmin):
         states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
         # `candidates` is set if the list is filtered by a tag that many tasks have. Often only a few of those tasks are
         # in `states`. `in_states` then names their IDs, which makes the query faster without changing its result.
-        narrowed = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
-        listed = listing.queryset.filter(narrowed).order_by()
+        in_states = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
+        listed_tasks = listing.queryset.filter(in_states).order_by()
         replays_dead_letters = verb is BulkVerb.REPLAY and bool(request.GET.get("attention"))
         if verb is BulkVerb.DISMISS or replays_dead_letters:
             # "DEAD" marks the dead letters: failed tasks that were neither replayed nor dismissed.
-            return listed.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
+            return listed_tasks.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
         if verb is BulkVerb.RUN_NOW:
-            scheduled = _scheduled(request, listing).filter(narrowed)
+            scheduled = _scheduled(request, listing).filter(in_states)
             return scheduled if includes_delayed(request) else scheduled.exclude(IS_DELAYED)
         queue_ids = _queue_ids(request)
         if verb is BulkVerb.CANCEL:
-            return listed.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
+            return listed_tasks.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
         # Replaying superseded tasks would run every call of a debounce group.
-        return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as=None, superseded_by=None)
+        return listed_tasks.filter(
+            queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as=None, superseded_by=None
+        )
 
     def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
         """Returns the tasks of a selection that is stored as a filter.
@@ -297,10 +299,10 @@ class BulkSelectionPages(OrbitModelAdmin):
             counts = Counter(rows)
         else:
             # Unlike `_large_selection`, this ignores when the page was rendered, so that an index alone can count.
-            counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
-            counts = Counter({tuple(group): tasks for *group, tasks in counted})
-        groups, interrupted, unsafe = _without_risks(counts) if have_ended else (counts, 0, 0)
-        shown = groups.most_common(GROUPS_SHOWN_MAX)
+            grouped_rows = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
+            counts = Counter({tuple(group): tasks for *group, tasks in grouped_rows})
+        groups, interrupted_count, unsafe_count = _without_risks(counts) if have_ended else (counts, 0, 0)
+        largest_groups = groups.most_common(GROUPS_SHOWN_MAX)
         context = {
             "form": form,
             "verb": form.verb.value,
@@ -308,12 +310,12 @@ class BulkSelectionPages(OrbitModelAdmin):
             "count": groups.total(),
             "selected_max": bulk.SELECTED_MAX,
             "left_out": max(0, groups.total() - bulk.SELECTED_MAX),
-            "groups": _named(shown),
-            "in_other_groups": groups.total() - sum(tasks for _group, tasks in shown),
+            "groups": _named(largest_groups),
+            "in_other_groups": groups.total() - sum(tasks for _group, tasks in largest_groups),
             "samples": samples,
             "other_children": _count_other_children(task_ids) if is_cancel else 0,
-            "interrupted": interrupted if form.verb is BulkVerb.REPLAY else 0,
-            "unsafe": unsafe if form.verb is BulkVerb.REPLAY else 0,
+            "interrupted": interrupted_count if form.verb is BulkVerb.REPLAY else 0,
+            "unsafe": unsafe_count if form.verb is BulkVerb.REPLAY else 0,
             "covers_outboxes": is_cancel and covers_outboxes(request),
             "listing": listing,
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
@@ -351,19 +353,19 @@ def _store_cancel_by_filter(
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
     namespaces, standing_cancel = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
-    spared = caused_by_cancel(namespaces, standing_cancel.criteria, list(revisions))
-    remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in spared}
-    are_all_spared = bool(spared) and not remaining
-    bulk_id = None if are_all_spared else _store_operation(request, selection, form, remaining, left_out)
+    follow_up_ids = caused_by_cancel(namespaces, standing_cancel.criteria, list(revisions))
+    remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in follow_up_ids}
+    are_all_follow_ups = bool(follow_up_ids) and not remaining
+    bulk_id = None if are_all_follow_ups else _store_operation(request, selection, form, remaining, left_out)
     standing_cancels.store(namespaces, standing_cancel)
-    if spared:
+    if follow_up_ids:
         message = ngettext(
             "%(count)s task was left out because it runs in response to a canceled task. To cancel it, select its row.",
             "%(count)s tasks were left out because they run in response to canceled tasks. "
             "To cancel them, filter by their handler.",
-            len(spared),
+            len(follow_up_ids),
         )
-        messages.warning(request, message % {"count": len(spared)})
+        messages.warning(request, message % {"count": len(follow_up_ids)})
     return bulk_id
 
 

@@ -29,9 +29,9 @@ def _is_cancelable(task: Task) -> bool:
     return task.state in NOT_STARTED or (task.state == TaskState.RUNNING and not task.cancel_requested_at)
 
 
-def _may_have_children(found: Unfinished) -> bool:
+def _may_have_children(descendants: Unfinished) -> bool:
     """Returns whether there are descendants to cancel, or too many to rule that out."""
-    return found.cancelable > 0 or not found.is_complete
+    return descendants.cancelable > 0 or not descendants.is_complete
 
 
 def _is_submitting_children(task: Task) -> bool:
@@ -39,10 +39,10 @@ def _is_submitting_children(task: Task) -> bool:
     return task.state == TaskState.RUNNING and Child.objects.filter(parent_id=task.pk).exists()
 
 
-def _describe(found: Unfinished) -> str:
+def _describe(descendants: Unfinished) -> str:
     """Says how many descendants are unfinished."""
-    count = found.cancelable + found.unknown
-    if not found.is_complete:
+    count = descendants.cancelable + descendants.unknown
+    if not descendants.is_complete:
         text = gettext("This task has too many descendants to count here. At least %(count)s are unfinished.")
     else:
         text = ngettext(
@@ -50,16 +50,16 @@ def _describe(found: Unfinished) -> str:
             "This task has %(count)s unfinished child tasks. This number includes children of children, at any depth.",
             count,
         )
-    return sentences(text % {"count": count}, _unknown_note(found))
+    return sentences(text % {"count": count}, _unknown_note(descendants))
 
 
-def _unknown_note(found: Unfinished) -> str | None:
+def _unknown_note(descendants: Unfinished) -> str | None:
     note = ngettext(
         "%(count)s child task has an unknown outcome and cannot be canceled. Resolve it on its own page.",
         "%(count)s child tasks have an unknown outcome and cannot be canceled. Resolve each on its own page.",
-        found.unknown,
+        descendants.unknown,
     )
-    return note % {"count": found.unknown} if found.unknown else None
+    return note % {"count": descendants.unknown} if descendants.unknown else None
 
 
 def _children_canceled(count: int) -> str:
@@ -85,13 +85,15 @@ class CancelForm(ReasonForm):
     )
 
     def prepare(self) -> None:
-        found = count_unfinished(self.target.pk)
+        descendants = count_unfinished(self.target.pk)
         is_flow = children.is_flow(self.target.namespace_id, self.target.pk)
-        if _may_have_children(found):
-            self.caution = sentences(_describe(found), _("Canceling a flow cancels its parts.") if is_flow else None)
+        if _may_have_children(descendants):
+            self.caution = sentences(
+                _describe(descendants), _("Canceling a flow cancels its parts.") if is_flow else None
+            )
         else:
-            self.caution = sentences(_unknown_note(found))
-        if is_flow or not (_may_have_children(found) or _is_submitting_children(self.target)):
+            self.caution = sentences(_unknown_note(descendants))
+        if is_flow or not (_may_have_children(descendants) or _is_submitting_children(self.target)):
             del self.fields["children"]
 
 
@@ -109,9 +111,11 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     # `guarded` adds the actor and the revision that the form showed. The cancel is refused if the task has changed.
     cancel = Cancel(reason=data["reason"], scope=scope, **guarded(operator, data))
     descendants_canceled = cancel_task(principal, task.pk, cancel)
-    found = count_unfinished(task.pk)
+    descendants = count_unfinished(task.pk)
     keeps_children = scope is Scope.TASK and not children.is_flow(principal.namespace_id, task.pk)
-    warning = _describe(found) if keeps_children and _may_have_children(found) else _unknown_note(found)
+    warning = (
+        _describe(descendants) if keeps_children and _may_have_children(descendants) else _unknown_note(descendants)
+    )
     results = {
         TaskState.CANCELED.value: _("The task was canceled."),
         TaskState.UNKNOWN.value: _("The task will be canceled unless its work has already taken effect."),
@@ -126,9 +130,9 @@ def _can_cancel_only_children(task: Task) -> bool:
     """Returns whether the task itself can no longer be canceled, but may have descendants that can."""
     if not task.attempts or _is_cancelable(task):
         return False
-    found = count_unfinished(task.pk)
+    descendants = count_unfinished(task.pk)
     # A task that succeeded has usually waited for its children, so an incomplete count is no reason to offer this.
-    return found.cancelable > 0 if task.state == TaskState.SUCCEEDED else _may_have_children(found)
+    return descendants.cancelable > 0 if task.state == TaskState.SUCCEEDED else _may_have_children(descendants)
 
 
 class CancelChildrenForm(ReasonForm):

@@ -43,25 +43,25 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
 
     `Order` is the domain's name for a standing cancel, and has nothing to do with sorting.
     """
-    given = _filters(request)
-    chosen_namespaces = given.pop("namespace__namespace_id__exact", None)
-    queue_ids = given.pop("queue__queue_id__exact", None)
-    states, priorities, periods = (given.pop(name, None) for name in ("state__exact", "urgency", "made"))
+    values_by_filter = _filters(request)
+    chosen_namespaces = values_by_filter.pop("namespace__namespace_id__exact", None)
+    queue_ids = values_by_filter.pop("queue__queue_id__exact", None)
+    states, priorities, periods = (values_by_filter.pop(name, None) for name in ("state__exact", "urgency", "made"))
     # The filters above can have several values. Each of the remaining ones is a text field with one value.
-    filters = {name: request.GET.get(name, "").strip() or None for name in given}
+    text_filters = {name: request.GET.get(name, "").strip() or None for name in values_by_filter}
     # `start` and `end` are times in microseconds. Each is None if its filter is empty or invalid.
-    start, end = (parse_time(filters.pop(name, None) or "") for name in ("created_from", "created_before"))
+    start, end = (parse_time(text_filters.pop(name, None) or "") for name in ("created_from", "created_before"))
     if periods is not None:
         longest_seconds = max(CREATED_WITHIN_SECONDS[period] for period in periods)
         start = max(start or 0, before - longest_seconds * US_PER_SECOND)
     criteria = Criteria(
         queue_ids=queue_ids,
         states=states,
-        handler_label=filters.pop("handler_name", None),
+        handler_label=text_filters.pop("handler_name", None),
         priorities=None if priorities is None else list(map(int, priorities)),
-        fairness_key=filters.pop("fairness_key", None),
+        fairness_key=text_filters.pop("fairness_key", None),
         enqueued_from=start,
-        tag=filters.pop("tag", None),
+        tag=text_filters.pop("tag", None),
     )
     namespaces = namespace_ids(request)
     if chosen_namespaces is not None:

@@ -143,8 +143,8 @@ def seen_state(task: Task) -> str:
 
 def seen_corrections(data: FormData) -> int:
     """Returns the number of step corrections that `seen_state` recorded when the form was rendered."""
-    found = re.search(r"corrected (\d+)", data["seen"])
-    return int(found[1]) if found else 0
+    match = re.search(r"corrected (\d+)", data["seen"])
+    return int(match[1]) if match else 0
 
 
 def guarded(operator: Operator, data: FormData) -> dict[str, Any]:

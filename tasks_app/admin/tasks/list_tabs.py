@@ -99,8 +99,8 @@ def _tag_total(params: dict[str, str], counts: tag_counts.TagCounts) -> str:
 
 def _listed_queues(request: HttpRequest) -> dict[str, str]:
     """Returns the queues that the list covers, as queue ID -> namespace ID."""
-    chosen = {lookup: request.GET.getlist(name) for name, lookup in _OWNER_FILTERS.items() if name in request.GET}
-    queues = filter_by_tenant(request, Queue.objects.filter(**chosen), "application_id")
+    lookups = {lookup: request.GET.getlist(name) for name, lookup in _OWNER_FILTERS.items() if name in request.GET}
+    queues = filter_by_tenant(request, Queue.objects.filter(**lookups), "application_id")
     return dict(queues.values_list("queue_id", "namespace_id"))
 
 

@@ -45,8 +45,8 @@ class HaltedSequencePages(OrbitModelAdmin):
         self.authorize(request)  # requires the permission to view tasks
         now_us, operator = database_now_us(), operator_of_request(request)
         page = Paginator(halts.of_tenants(application_ids(request)), ROWS_PER_PAGE).get_page(request.GET.get("page"))
-        found = halts.with_counts(page)  # each halt of this page, with the number of tasks that wait behind it
-        heads = _rows([halt.head_id for halt in found], may_read=operator.may(Right.READ_PAYLOAD))
+        page_halts = halts.with_counts(page)  # each halt of this page, with the number of tasks that wait behind it
+        heads = _rows([halt.head_id for halt in page_halts], may_read=operator.may(Right.READ_PAYLOAD))
         actions = [name for name, right in _HEAD_ACTIONS.items() if operator.may(right)]
         rows = [
             {
@@ -55,7 +55,7 @@ class HaltedSequencePages(OrbitModelAdmin):
                 "since": relative_time(to_datetime(halt.halted_at), now_us),
                 "buttons": [self.row_button(head["task"], name) for name in actions],
             }
-            for halt in found
+            for halt in page_halts
             if (head := heads.get(halt.head_id))
         ]
         title = _("Halted sequences")

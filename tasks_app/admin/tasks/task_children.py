@@ -44,10 +44,10 @@ class Children:
     @cached_property
     def counts(self) -> dict[TaskState, int]:
         """The number of children in each state that has any, most urgent first."""
-        found: Counter[str] = Counter()
+        by_state: Counter[str] = Counter()
         for state, _is_handled, count in self._groups:
-            found[state] += count
-        return {state: found[state] for state in _BY_URGENCY if found[state]}
+            by_state[state] += count
+        return {state: by_state[state] for state in _BY_URGENCY if by_state[state]}
 
     @property
     def total(self) -> int:
@@ -63,7 +63,7 @@ class Children:
 
     def page(self, number: object, state: str | None) -> tuple[Any, list[Task]]:
         """Returns a page and its tasks, optionally of one state. Each task has `child_count` set."""
-        counts = {listed: count for listed, count in self.counts.items() if state in (None, listed)}
+        counts = {child_state: count for child_state, count in self.counts.items() if state in (None, child_state)}
         # The paginator only does the arithmetic, so it gets a range of the right length.
         page = Paginator(range(sum(counts.values())), CHILDREN_PER_PAGE).get_page(str(number))
         tasks = self._read(counts, (page.number - 1) * CHILDREN_PER_PAGE, CHILDREN_PER_PAGE)
@@ -87,15 +87,17 @@ class Children:
         """
         task_ids: list[str] = []
         for state, count in counts.items():
-            wanted = min(count - offset, limit - len(task_ids))
-            if wanted > 0:
+            rows_to_read = min(count - offset, limit - len(task_ids))
+            if rows_to_read > 0:
                 rest = "AND t.state = %s ORDER BY c.child_id LIMIT %s OFFSET %s"
-                task_ids += [task_id for (task_id,) in self._select("c.child_id", rest, state.value, wanted, offset)]
+                task_ids += [
+                    task_id for (task_id,) in self._select("c.child_id", rest, state.value, rows_to_read, offset)
+                ]
             offset = max(0, offset - count)
         tasks = with_run_time(calls.with_payload_start(Task.objects.all(), may_read=self._may_read))
-        found = tasks.prefetch_related("handler").in_bulk(task_ids)
+        tasks_by_id = tasks.prefetch_related("handler").in_bulk(task_ids)
         # A child that changes its state between two of the queries can be listed twice, so duplicates are removed.
-        return [found[task_id] for task_id in dict.fromkeys(task_ids) if task_id in found]
+        return [tasks_by_id[task_id] for task_id in dict.fromkeys(task_ids) if task_id in tasks_by_id]
 
     def _select(self, columns: str, rest: str, *params: object) -> Any:
         """Queries the children's tasks `t` and their links `c`. `rest` is the SQL after the parent's condition."""

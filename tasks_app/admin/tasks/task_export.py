@@ -120,10 +120,10 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
             yield {**task, **documents, **dict(zip(_NAMES, names, strict=True)), "task_id": task["pk"]}
 
 
-def _by_pk(model: Any, tasks: list[dict[str, Any]], reference: str, *columns: str) -> dict[Any, list[Any]]:
+def _by_pk(model: Any, tasks: list[dict[str, Any]], foreign_key: str, *columns: str) -> dict[Any, list[Any]]:
     """Reads the rows of `model` that the tasks refer to, and returns them as primary key -> values of `columns`.
 
-    `reference` names the tasks' foreign key, such as "queue_id".
+    `foreign_key` names the tasks' foreign key, such as "queue_id".
     """
-    rows = model.objects.filter(pk__in={task[reference] for task in tasks} - {None})
+    rows = model.objects.filter(pk__in={task[foreign_key] for task in tasks} - {None})
     return {pk: values for pk, *values in rows.values_list("pk", *columns)}

@@ -57,12 +57,12 @@ _ID_LEAD_US: Final = 2 * US_PER_SECOND  # the timestamp in an ID can be later th
 
 def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
     """Returns the namespaces that the filters and the user's applications limit the list to. None means all."""
-    chosen = request.GET.getlist("namespace__namespace_id__exact")
-    if not any(chosen):
+    filtered_ids = request.GET.getlist("namespace__namespace_id__exact")
+    if not any(filtered_ids):
         queues = Queue.objects.filter(queue_id__in=list(filter(is_id, request.GET.getlist("queue__queue_id__exact"))))
-        chosen = list(queues.values_list("namespace_id", flat=True))
-    if chosen:
-        return [namespace_id for namespace_id in namespace_ids(request) if namespace_id in chosen]
+        filtered_ids = list(queues.values_list("namespace_id", flat=True))
+    if filtered_ids:
+        return [namespace_id for namespace_id in namespace_ids(request) if namespace_id in filtered_ids]
     return None if application_ids(request) is None else namespace_ids(request)
 
 
@@ -71,8 +71,8 @@ def _queue_ids(request: HttpRequest) -> list[str]:
 
     The indexes that contain the state begin with the queue, so a condition on the state must name the queues too.
     """
-    listed = listed_namespace_ids(request)
-    queues = Queue.objects.all() if listed is None else Queue.objects.filter(namespace_id__in=listed)
+    namespaces = listed_namespace_ids(request)
+    queues = Queue.objects.all() if namespaces is None else Queue.objects.filter(namespace_id__in=namespaces)
     return list(queues.values_list("queue_id", flat=True))
 
 

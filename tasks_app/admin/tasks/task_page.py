@@ -256,18 +256,18 @@ def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dic
         tabs["logs"] = _Tab(_("Logs"), task_tabs.logged_attempts(task).count())
     tabs["events"] = _Tab(_("Events"), task_tabs.events(task).count())
     selected = query["tab"] if query.get("tab") in tabs else "timeline"
-    found: dict[str, Any] = {"tabs": tabs, "tab": selected}
+    context: dict[str, Any] = {"tabs": tabs, "tab": selected}
     if selected == "children":
-        found["listing"] = task_tabs.children_tab(children, query, may_read=may_read)
+        context["listing"] = task_tabs.children_tab(children, query, may_read=may_read)
     elif selected == "sequence" and task.sequence_key:
-        found["listing"] = sequences.sequence_tab(task.namespace_id, task.sequence_key, query, may_read=may_read)
+        context["listing"] = sequences.sequence_tab(task.namespace_id, task.sequence_key, query, may_read=may_read)
     elif selected == "logs":
-        found["listing"] = task_tabs.logs_tab(task, query)
+        context["listing"] = task_tabs.logs_tab(task, query)
     elif selected == "events":
-        found["listing"] = task_tabs.events_tab(task, query, may_read=may_read)
+        context["listing"] = task_tabs.events_tab(task, query, may_read=may_read)
     else:
-        found["timeline"] = Timeline(task, children, now=panel["now"], may_read=may_read, page=query.get("page", 1))
-    return found
+        context["timeline"] = Timeline(task, children, now=panel["now"], may_read=may_read, page=query.get("page", 1))
+    return context
 
 
 def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
@@ -276,7 +276,9 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
     if not step and is_dead_letter(task):
         step = next(iter(answered_steps(task)), None)  # the latest step whose result an operator entered
     example = example_result(task, step) if step else None  # the same step's result in another task
-    latest = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
+    latest_attempt = (
+        Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
+    )
     form_shows_payload = bool(unresolved_step) and not task.is_sensitive and not hides_arguments(task.payload)
     documents = {
         name: _Document(title, excerpt(text, SHOWN_CHARACTERS_MAX, document_address(task.task_id, name)))
@@ -290,7 +292,7 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
         # The form that resolves a step shows the payload (`given`), the attempt's error (`said`) and an example result.
         "form_shows_whole_payload": form_shows_payload and len(task.payload) <= HINT_CHARACTERS_MAX,
         "given": highlighted(shortened(task.payload, HINT_CHARACTERS_MAX)) if form_shows_payload else None,
-        "said": None if latest is None else error_message(latest.error),
+        "said": None if latest_attempt is None else error_message(latest_attempt.error),
         "example": example and highlighted(shortened(example, HINT_CHARACTERS_MAX)),
     }
 
@@ -355,5 +357,5 @@ def _related(task: Task) -> list[tuple[Any, str, Task | None]]:
         (_("Superseded by"), task.superseded_by),
     )
     present = [(label, task_id) for label, task_id in links if task_id]
-    found = {related.task_id: related for related in _tasks([task_id for _label, task_id in present])}
-    return [(label, task_id, found.get(task_id)) for label, task_id in present]
+    tasks_by_id = {related.task_id: related for related in _tasks([task_id for _label, task_id in present])}
+    return [(label, task_id, tasks_by_id.get(task_id)) for label, task_id in present]

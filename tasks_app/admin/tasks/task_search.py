@@ -234,9 +234,9 @@ def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> 
         return Match(Q(pk__in=task_ids), is_indexed=True) if task_ids else None
 
     if scan_of(request).is_indexed:
-        candidates = list(rows.order_by().values_list("pk", flat=True)[: CANDIDATES_MAX + 1])
-        if len(candidates) <= CANDIDATES_MAX:
-            keys = idempotency_keys(candidates)
+        filtered_ids = list(rows.order_by().values_list("pk", flat=True)[: CANDIDATES_MAX + 1])
+        if len(filtered_ids) <= CANDIDATES_MAX:
+            keys = idempotency_keys(filtered_ids)
             return Match(Q(pk__in=[pk for pk, key in keys.items() if key.startswith(term)]), is_indexed=True)
 
     def in_range(lowest: str | None, highest: str | None) -> Q:

@@ -69,7 +69,7 @@ def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool
         }
         for task in tasks
     ]
-    filters = [(listed.value, state_label(listed), count) for listed, count in children.counts.items()]
+    filters = [(child_state.value, state_label(child_state), count) for child_state, count in children.counts.items()]
     return {"page": page, "rows": rows, "filters": filters, "state": state}
 
 

@@ -216,18 +216,18 @@ class Requests:
         self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str], *, sent_at: float = 0.0
     ) -> str:
         """Remove as many entries from `queue` as fit into one frame, and return that frame. `item_of` encodes one."""
-        reported: list[_Reported] = []
+        subjects: list[_Reported] = []
         items: list[str] = []
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES
-        while queue and len(reported) < MESSAGE_ITEMS_MAX:
+        while queue and len(subjects) < MESSAGE_ITEMS_MAX:
             item = item_of(queue[0])
             size = byte_length(item) + 1  # with its comma
-            if size > bytes_left and reported:  # The first item is sent whatever its size.
+            if size > bytes_left and subjects:  # The first item is sent whatever its size.
                 break
             bytes_left -= size
-            reported.append(queue.popleft())
+            subjects.append(queue.popleft())
             items.append(item)
-        return self.frame(kind, reported, items, sent_at=sent_at)
+        return self.frame(kind, subjects, items, sent_at=sent_at)
 
     def resize(self, capacity: int, reserve: int) -> str:
         """Register a request that changes the worker's capacity, and return its frame."""

@@ -100,10 +100,10 @@ class Reserve:
         overdue_at = waiting_since + WAIT_SECONDS_MAX + 2 * self._refill_seconds
         return min(stalled_at, overdue_at)
 
-    def _resize(self, wanted: int) -> None:
+    def _resize(self, target_size: int) -> None:
         """Set the size, unless the change is small.
 
         Each change costs a message, and a smaller reserve makes the server revoke tasks.
         """
-        if wanted > self.size * _GROWTH_MIN or wanted <= self.size // 2:
-            self.size = min(wanted, self._size_max)
+        if target_size > self.size * _GROWTH_MIN or target_size <= self.size // 2:
+            self.size = min(target_size, self._size_max)

@@ -26,25 +26,25 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
     if the child exits by itself, this returns, and the manager can restart the command. Once a file has changed,
     somebody is evidently editing, and `is_service` no longer applies.
     """
-    code = 0
+    exit_code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
     # `signals` grows with each request to stop. As PID 1, this process must also collect the statuses of orphans.
     with stop_signals() as signals, collecting_zombies():
         while not signals:
-            seen = fingerprint(folder)
+            fingerprint_at_start = fingerprint(folder)
             child = subprocess.Popen(command, env={**os.environ, **environ}, start_new_session=True)  # noqa: S603
-            code = _wait(child, folder, seen, signals, is_service)
-            has_changed = fingerprint(folder) != seen
+            exit_code = _wait(child, folder, fingerprint_at_start, signals, is_service)
+            has_changed = fingerprint(folder) != fingerprint_at_start
             is_service = is_service and not has_changed
-            if is_service and code >= 0:  # A negative code means that a signal killed the child.
+            if is_service and exit_code >= 0:  # A negative code means that a signal killed the child.
                 break
             if not signals:
-                if code < 0 and not has_changed:
-                    reason = f"signal {-code} killed the process"
+                if exit_code < 0 and not has_changed:
+                    reason = f"signal {-exit_code} killed the process"
                 else:
                     reason = "the code has changed"
                 print(f"orbit: restarting, because {reason}", file=sys.stderr)  # noqa: T201
-    return code
+    return exit_code
 
 
 def stop_with_reloader() -> None:
@@ -64,25 +64,26 @@ def stop_with_reloader() -> None:
         threading.Thread(target=watch, name="orbit-reloader", daemon=True).start()
 
 
-def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int], is_service: bool) -> int:
+def _wait(
+    child: subprocess.Popen[bytes], folder: Path, fingerprint_at_start: int, signals: list[int], is_service: bool
+) -> int:
     """Wait until the child must be restarted or the reloader must stop, and return the child's exit code.
 
-    `seen` is the fingerprint of the code with which the child started. A changed file or a request to stop makes the
-    child drain, and a second request makes it exit. If the child has exited by itself, this goes on waiting for a
-    change, unless `is_service` is set.
+    A changed file or a request to stop makes the child drain, and a second request makes it exit. If the child has
+    exited by itself, this goes on waiting for a change, unless `is_service` is set.
     """
-    changed = is_draining = False
+    has_changed = is_draining = False
     while True:
         time.sleep(SIGNAL_POLL_SECONDS)
         # After a request to stop, the files are not scanned, because that can be slow. The child may have received the
         # same signal directly, and would take a late signal from this process for a second request.
-        changed = changed or (not signals and fingerprint(folder) != seen)
-        code = child.poll()
-        should_end = changed or bool(signals)
-        if code is not None:
-            was_killed = code < 0
+        has_changed = has_changed or (not signals and fingerprint(folder) != fingerprint_at_start)
+        exit_code = child.poll()
+        should_end = has_changed or bool(signals)
+        if exit_code is not None:
+            was_killed = exit_code < 0
             if should_end or was_killed or is_service:
-                return code
+                return exit_code
         elif len(signals) > 1 or (should_end and not is_draining):
             # After a second request, the signal is sent at every poll, because the child ignores a signal that closely
             # follows the first one.

@@ -106,11 +106,11 @@ class Supervisor:
                     else:
                         self._wait(POLL_SECONDS, woken)
             finally:
-                unclean = self._stop_all(signals)
+                unclean_exits = self._stop_all(signals)
         if self._failure is not None:
             raise self._failure
-        if unclean:
-            raise OrbitError(f"{unclean} worker processes did not finish draining")
+        if unclean_exits:
+            raise OrbitError(f"{unclean_exits} worker processes did not finish draining")
 
     def drain(self) -> None:
         """Make `run` drain every process and return. Safe to call from any thread or a signal handler."""

@@ -109,8 +109,8 @@ class CaughtExceptions:
         anything else.
         """
         with self._lock:
-            seen = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
-            for raised in seen:
+            visible_to_branch = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
+            for raised in visible_to_branch:
                 raised.may_diverge = False
                 if is_sleep:
                     if not raised.led_to_other_work:
@@ -122,7 +122,7 @@ class CaughtExceptions:
                     record = step_codec.encode_exception(raised.step, record_of(raised.error))
                     raised.commit = self._write(raised.record_name, record)
                     raised.is_recorded = True
-            return [raised.commit for raised in seen if raised.commit and raised.is_commit_outstanding()]
+            return [raised.commit for raised in visible_to_branch if raised.commit and raised.is_commit_outstanding()]
 
     @property
     def errors(self) -> list[Exception]:
@@ -206,14 +206,14 @@ def _retried_steps(failures: list[_StepException]) -> set[str]:
 
 def _chain(error: BaseException, link: str) -> set[int]:
     """Return the ids of `error`, of the exceptions that the attribute `link` leads to, and of the members of groups."""
-    found: set[int] = set()
+    error_ids: set[int] = set()
     unvisited: list[BaseException | None] = [error]
     while unvisited:
         current = unvisited.pop()
-        if current is None or id(current) in found:
+        if current is None or id(current) in error_ids:
             continue
-        found.add(id(current))
+        error_ids.add(id(current))
         unvisited.append(getattr(current, link))
         if isinstance(current, BaseExceptionGroup):
             unvisited += current.exceptions
-    return found
+    return error_ids

@@ -38,13 +38,13 @@ def record_of(error: Exception) -> ExceptionRecord:
             value = getattr(error, name)
             if value is not None:
                 attributes[name] = value
-    kept = {name: value for name, value in attributes.items() if _fits(value)}
-    objects = {name: _integers_of(value) for name, value in attributes.items() if name not in kept}
+    json_attributes = {name: value for name, value in attributes.items() if _fits(value)}
+    objects = {name: _integers_of(value) for name, value in attributes.items() if name not in json_attributes}
     return ExceptionRecord(
         classes=[_path(kind) for kind in type(error).__mro__ if issubclass(kind, Exception)],
         message=clean_message(error),
         args=[value if _fits(value) else clean_message(value) for value in error.args],
-        attributes=kept,
+        attributes=json_attributes,
         objects={name: integers for name, integers in objects.items() if integers},
         members=[record_of(member) for member in error.exceptions] if isinstance(error, ExceptionGroup) else [],
         is_complete=all(map(_comes_back_unchanged, [*error.args, *attributes.values()])),

@@ -61,20 +61,20 @@ def positions(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> list
 
     If they do not match exactly, UUIDs and timestamps are ignored.
     """
-    wanted = [_content(child) for child in children]
-    found = [_content(task) for task in submitted]
-    if sorted(wanted) != sorted(found):
+    child_contents = [_content(child) for child in children]
+    submitted_contents = [_content(task) for task in submitted]
+    if sorted(child_contents) != sorted(submitted_contents):
         since = int(submitted[0].created_at.timestamp())
-        wanted = [_masked(content, since) for content in wanted]
-        found = [_masked(content, since) for content in found]
-    if sorted(wanted) != sorted(found):
+        child_contents = [_masked(content, since) for content in child_contents]
+        submitted_contents = [_masked(content, since) for content in submitted_contents]
+    if sorted(child_contents) != sorted(submitted_contents):
         return None
 
     # The positions are in reverse, so that `pop` assigns them to equal children in their original order.
     unassigned: dict[str, list[int]] = defaultdict(list)
-    for position in reversed(range(len(found))):
-        unassigned[found[position]].append(position)
-    return [unassigned[content].pop() for content in wanted]
+    for position in reversed(range(len(submitted_contents))):
+        unassigned[submitted_contents[position]].append(position)
+    return [unassigned[content].pop() for content in child_contents]
 
 
 def are_identical(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> bool:

@@ -211,22 +211,22 @@ class Gathers:
         """Return the children's outcomes, from their record or from Orbit. Raises Suspended until all have ended."""
         outcomes_step = step_codec.outcomes_name(gather.name)
         if outcomes_step in self._journal.done:
-            known = [step_codec.decode_outcome(outcome) for outcome in self._journal.done[outcomes_step]]
-            if not is_replay or all(outcome.succeeded for outcome in known):
-                return known
+            recorded_outcomes = [step_codec.decode_outcome(outcome) for outcome in self._journal.done[outcomes_step]]
+            if not is_replay or all(outcome.succeeded for outcome in recorded_outcomes):
+                return recorded_outcomes
         # A replay reads unsuccessful children again: they may have been replayed too.
-        found = yield Call(gather.read_outcomes, (task_ids,), blocks=True)
-        if found is None:
+        current_outcomes = yield Call(gather.read_outcomes, (task_ids,), blocks=True)
+        if current_outcomes is None:
             if is_replay:
                 raise self._waits.suspended(until=self._now() + REPLAY_POLL)
             raise self._waits.suspended(children=True)
-        outcomes = [step_codec.encode_outcome(outcome) for outcome in found]
+        encoded_outcomes = [step_codec.encode_outcome(outcome) for outcome in current_outcomes]
         # If the record does not fit, later attempts read the outcomes from Orbit again.
-        yield from self._journal.record_if_it_fits(outcomes_step, outcomes)
+        yield from self._journal.record_if_it_fits(outcomes_step, encoded_outcomes)
         # Numbers get the types with which a later attempt reads them from the record.
         return [
             step_codec.decode_outcome(decode(encode_text(marked(outcome)), numbers=self._numbers))
-            for outcome in outcomes
+            for outcome in encoded_outcomes
         ]
 
 

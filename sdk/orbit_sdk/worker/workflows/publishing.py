@@ -172,17 +172,17 @@ class ChildPublisher:
         return _retry_until_known(partial(self._read_outcomes, task_ids))
 
     def _read_outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
-        known = self._siblings(task_ids)
-        found = []
+        siblings = self._siblings(task_ids)
+        outcomes = []
         for task_id in task_ids:
-            task = known.get(task_id) or self.client.get_task(task_id)
+            task = siblings.get(task_id) or self.client.get_task(task_id)
             while task.replayed_as is not None:
-                task = known.get(task.replayed_as) or self.client.get_task(task.replayed_as)
+                task = siblings.get(task.replayed_as) or self.client.get_task(task.replayed_as)
             if not task.ended:
                 return None
             error = None if task.error is None else {"code": task.error.code, "message": task.error.message}
-            found.append(ChildOutcome(task.task_id, str(task.state), task.raw.get("result"), error))
-        return found
+            outcomes.append(ChildOutcome(task.task_id, str(task.state), task.raw.get("result"), error))
+        return outcomes
 
     def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
         """Return these children of one parent by id, from the list of its children instead of one request for each.
@@ -190,15 +190,15 @@ class ChildPublisher:
         The first task is read on its own, because it names the parent.
         """
         first = self.client.get_task(task_ids[0])
-        found: dict[str, TaskSummary] = {first.task_id: first}
+        siblings: dict[str, TaskSummary] = {first.task_id: first}
         missing = set(task_ids[1:])
         if missing and first.parent_task_id is not None:
             for task in self.client.list_tasks(parent_task_id=first.parent_task_id, results=True, page_size=200):
-                found[task.task_id] = task
+                siblings[task.task_id] = task
                 missing.discard(task.task_id)
                 if not missing:
                     break
-        return found
+        return siblings
 
     def use(self, credentials: Credentials) -> None:
         """Switch to another server or a rotated token."""

@@ -57,10 +57,10 @@ class StepRetry:
         """Return how long to wait after the step has failed `tries` times, most recently with `error`."""
         if isinstance(error, Retry) and error.after_ms is not None:
             return timedelta(milliseconds=error.after_ms)
-        given = self.policy.as_json()
-        initial_ms = given.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
-        longest_ms = given.get("max_backoff_ms", max(initial_ms, limits.RETRY_MAX_BACKOFF_MS_DEFAULT))
-        grown_ms = initial_ms * given.get("multiplier", limits.RETRY_MULTIPLIER_DEFAULT) ** (tries - 1)
+        policy_json = self.policy.as_json()
+        initial_ms = policy_json.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
+        longest_ms = policy_json.get("max_backoff_ms", max(initial_ms, limits.RETRY_MAX_BACKOFF_MS_DEFAULT))
+        grown_ms = initial_ms * policy_json.get("multiplier", limits.RETRY_MULTIPLIER_DEFAULT) ** (tries - 1)
         jitter = random.uniform(1 - _JITTER_RATIO, 1)  # noqa: S311 (not a secret)
         return timedelta(milliseconds=min(grown_ms, longest_ms) * jitter)
 

@@ -1,7 +1,7 @@
 """Starts and cancels the handlers of attempts for `WorkerProtocol`, as their leases begin and end.
 
 A lease has *expired* when the worker's own clock says so, and the server may still renew it. It is *lost* when that is
-certain, as after a refused renewal. A *slot* is the room for one running handler.
+certain, as after a refused renewal. Either one cancels the handler. A *slot* is the room for one running handler.
 """
 
 from collections.abc import Callable
@@ -43,7 +43,7 @@ class HandlerControl:
         attempt.started_at = now
         self._slots.handler_started(attempt)
         self._host.execute(attempt)
-        if attempt.pending_cancel_reason is not None:
+        if attempt.pending_cancel_reason is not None:  # The server asked for a cancel before it confirmed the start.
             self._host.cancel(attempt, attempt.pending_cancel_reason)
 
     def cancel_expired(self, now: float) -> None:
@@ -51,7 +51,9 @@ class HandlerControl:
         for attempt in self._slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
-                attempt.has_timed_out |= now >= attempt.hard_deadline  # No renewal extends a lease beyond that time.
+                # `hard_deadline` is shortly after the attempt's timeout, and no renewal extends a lease beyond it. So
+                # if that time has come, the lease has ended because the attempt timed out.
+                attempt.has_timed_out |= now >= attempt.hard_deadline
                 self._cancel_without_lease(attempt)
 
     def lose_lease(self, attempt: Attempt) -> None:

@@ -37,7 +37,8 @@ class Inquiries:
         self.are_due = False  # The server has said that it has inquiries for this worker.
         self.taken: deque[Inquiry] = deque()  # Received, but the reconcile function is not called yet.
         self._is_asking = False  # An `inquire` waits for its reply.
-        # When each call counts as slow. An entry stays until then, or until its answer is acknowledged.
+        # The inquiries that count against CALLS_MAX, each with the time at which its call becomes slow. An inquiry is
+        # removed at that time, or earlier if the server acknowledges its answer.
         self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
         self._unsent: deque[Inquiry] = deque()  # The keys of `_answers` that must be sent, or sent again.
@@ -61,15 +62,18 @@ class Inquiries:
         self._unsent.append(inquiry)
 
     def frames(self, *, may_take: bool) -> list[str]:
-        """Return the unsent answers, and an `inquire` if inquiries are due and the worker can take another."""
+        """Return the unsent answers, and an `inquire` if inquiries are due and the worker can take another.
+
+        `may_take` is false while the worker is paused or draining, or its server is shutting down.
+        """
         frames = []
         while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()
             ids = f',"task_id":"{inquiry.task["task_id"]}","inquiry_id":"{inquiry.inquiry_id}"'
             # `register` remembers the request until its reply, and returns its JSON text with these members.
             frames.append(self._requests.register(Request("answer", [inquiry]), ids + self._answers[inquiry].fields))
-        is_free = not self._is_asking and len(self._slow_at) < CALLS_MAX
-        if self.are_due and may_take and is_free and self._requests.has_room:
+        has_room_for_call = not self._is_asking and len(self._slow_at) < CALLS_MAX
+        if self.are_due and may_take and has_room_for_call and self._requests.has_room:
             self._is_asking = True
             frames.append(self._requests.frame("inquire"))
         return frames

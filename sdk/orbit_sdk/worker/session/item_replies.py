@@ -86,7 +86,8 @@ class ItemReplies:
             return
         if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
             return
-        # The lease is lost. The server can still let a Celery task keep running, while nothing replaces it.
+        # The lease is lost. Stopping a Celery task that is not safe to repeat would leave its work half done, so the
+        # server may answer `may_continue`. Otherwise `must_stop` tells the runtime to stop even such a task.
         attempt.must_stop |= not item.get("may_continue", False)
         if attempt.phase is Phase.RUNNING and attempt.attempt_id in self._slots:
             self._control.lose_lease(attempt)
@@ -127,6 +128,7 @@ class ItemReplies:
             event = result_event(attempt, str(item["state"]), now)
             self._host.log_event(event.name, **event.fields)
             if self._offers.reserve is not None:
+                # The size of the reserve follows the rate of finishes.
                 self._offers.reserve.task_finished(now, reply_seconds=now - sent_at)
         elif status == "LOST":
             self._control.discard(attempt, "result_discarded")
@@ -140,17 +142,20 @@ class ItemReplies:
     def _on_late_finished(self, attempt: Attempt, status: str) -> None:
         """Log whether the result of an attempt that had lost its lease has resolved its task."""
         self._late.finishes.remove(attempt)
-        if self._late.are_results_accepted:
+        if self._late.are_results_accepted:  # Otherwise `report_late` has already logged the result as discarded.
             has_resolved = status in ("COMMITTED", "ALREADY") and not _reports_loss(attempt)
             self._control.log_attempt("late_result" if has_resolved else "result_discarded", attempt)
 
     def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
         """Replace a report that the server found invalid with the failure REPORT_REFUSED.
 
-        The worker sends nothing more if the server rejects that failure too. The same applies if the report only said
-        that the handler had stopped without a result, which must not fail the task.
+        In three cases, the worker sends nothing more and lets the lease expire:
+
+        - The server has rejected the replacement too.
+        - The worker cancelled the handler by its own clock. The server had asked for no cancel, but the task has not
+          failed either.
+        - The report only said that the handler had stopped without a result, which must not fail the task.
         """
-        # The worker cancelled this handler although the server had not ended the lease. That is not a task failure.
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
         if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
             self._control.discard(attempt, "left_to_its_lease")  # Report nothing more, and let the lease expire.

@@ -23,7 +23,7 @@ from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
-# Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.
+# The server limits the unanswered frames. Other requests leave 16 for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 # Messages arrive in order, so bulk data in the socket would delay the renewal of a lease. WINDOW_BYTES therefore limits
 # the size of a batch, and the unanswered bytes of each kind of request. Each kind has its own allowance, so that logs
@@ -100,7 +100,7 @@ class Profile:
             "queues": list(self.queue_ids),
             "handlers": self._handler_items(dialect),
             "resource_keys": self.resource_keys,
-            "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
+            "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),  # Urgent tasks keep a slot.
             "sdk": f"orbit-sdk/{VERSION} python{application}",
         }
         # With `start_on_offer`, the worker promises to run each offered task at once. It cannot promise that if it
@@ -116,12 +116,14 @@ class Profile:
             "inquiries": is_current,
             "late_results": self.late_results and is_current,
         }
+        # A member that is false or None is left out, because an older server would refuse its name.
         return encode_text(message | {name: value for name, value in optional.items() if value})
 
     def _handler_items(self, dialect: Dialect) -> list[dict[str, Any]]:
         """Return the member `handlers` of `hello`."""
         handlers = list(self.handlers)
-        # The built-in flow handler runs chains, groups and chords. Every worker that supports steps announces it.
+        # The built-in flow handler runs chains, groups and chords. It needs steps, which the OLDEST dialect may lack.
+        # It is also left out if the worker's own handlers already fill the list.
         flow_handler = (FLOW_HANDLER, FLOW_VERSION)
         if dialect is not Dialect.OLDEST and len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
             handlers.append(flow_handler)
@@ -215,7 +217,7 @@ class Requests:
     def batch(
         self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str], *, sent_at: float = 0.0
     ) -> str:
-        """Remove as many entries from `queue` as fit into one frame, and return that frame. `item_of` encodes one."""
+        """Remove as many subjects from `queue` as fit into one frame, and return that frame. `item_of` encodes one."""
         subjects: list[_Reported] = []
         items: list[str] = []
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES

@@ -60,7 +60,9 @@ class Offers:
             predecessor = next(predecessors, None)
             if predecessor is not None:
                 slots.hand_over(predecessor, self._begin_start(now))
-            elif slots.has_settled_slot or not node_starts_next:  # A settled slot is free by the server's count too.
+            elif slots.has_settled_slot or not node_starts_next:
+                # A settled slot is free by the server's count too. An older server cannot add a start to a `finish`,
+                # so with it the worker does not wait for a slot to settle.
                 self._outgoing.starts.append(self._begin_start(now))
             else:
                 return  # The server still counts each free slot as occupied, until it has committed a `finish`.
@@ -109,7 +111,11 @@ class Offers:
         return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 
     def release_started(self) -> None:
-        """Release the waiting offers that the server has started. By itself, it takes back only reserved ones."""
+        """Release the waiting offers that the server has started.
+
+        After a disconnect, a drain or a pause, the server takes back unstarted offers by itself. It cannot take back a
+        started one, because only the worker knows that the handler has not run.
+        """
         self.release([attempt for attempt in self._slots if attempt.phase is Phase.STARTED_AHEAD])
 
     def drop_all(self) -> None:

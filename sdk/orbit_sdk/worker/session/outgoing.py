@@ -127,11 +127,12 @@ class Outgoing:
             if not items:
                 break
             if server_accepts_logs:
+                # The request has no subjects, because the items of its reply are ignored.
                 frames.append(self._requests.frame("log", subjects=(), items=items))
         return frames
 
     def _begin_log_round_if_due(self, now: float) -> None:
-        """Give each attempt that has unsent lines one turn to send them, unless the previous round is unfinished.
+        """Begin a round, in which each attempt with unsent lines sends them once, unless the last one is unfinished.
 
         On a slow connection, a round can take many calls of `log_frames`. An attempt that logs again meanwhile waits
         for the next round, so it cannot crowd out the others.

@@ -145,7 +145,8 @@ class WorkerProtocol:
     def disconnected(self) -> None:
         """End the connection. Attempts are kept, and reconciled with the server after the next `welcome`."""
         if self.connection.is_established and self._dialect is Dialect.WITHOUT_INQUIRIES:
-            self._dialect = Dialect.CURRENT  # The server may be restarting for an upgrade.
+            # The server may be restarting for an upgrade, so the next `hello` tries the newest fields again.
+            self._dialect = Dialect.CURRENT
         self.connection = Connection()
         self._requests.clear()
         self.inquiries.disconnected()
@@ -271,6 +272,7 @@ class WorkerProtocol:
             attempt.lease_ends_at = self.leases.end_if_offered(attempt, message["started"]["lease_until"])
             self._on_started_offer(attempt, now, may_wait=not is_draining and not self.paused)
         elif self.connection.follows_drain:
+            # No `drain` is sent on this connection, so the server would not take the offer back by itself.
             self._outgoing.releases.append(attempt)
         elif not is_draining:  # An offer that arrives during a drain is ignored, and the server releases it.
             self.slots.queue_offer(attempt)
@@ -284,7 +286,8 @@ class WorkerProtocol:
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
         # A task of this worker may have just asked for a hold on the queue, which the server did not know yet.
         is_held = self.offers.is_held(attempt)
-        # Without a reserve, the server starts an offer only if the worker has announced a slot for it.
+        # Without a reserve, the server starts an offer only if the worker has announced a slot for it, so the offer
+        # need not wait. With a reserve, it runs at once only if a slot is free and no other offer waits for that slot.
         runs_at_once = is_first_in_queue or self.offers.reserve is None
         if runs_at_once and not is_held:
             self.slots.add(attempt)
@@ -391,6 +394,7 @@ class WorkerProtocol:
         self.connection.accepts_wait_causes = welcome.get("wait_causes", False)
         self.connection.accepts_snoozes = welcome.get("snoozes", False)
         self._accepted_loss_reports = self.connection.accepts_loss_reports
+        # A server that supports inquiries also supports late results.
         self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
 
     # -- Receiving replies
@@ -490,6 +494,7 @@ class WorkerProtocol:
             attempt.report = report if has_outcome else lost("LEASE_LOST", "it ended after it had lost its lease")
             self._late.finishes.add(attempt)
             self._outgoing.finishes.append(attempt)
+        # If the server may accept the result, only its reply shows whether the result was discarded.
         is_logged_on_reply = self._late.are_results_accepted and attempt in self._late.finishes
         if not is_logged_on_reply:
             self._control.log_attempt("result_discarded", attempt)

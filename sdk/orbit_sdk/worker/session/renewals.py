@@ -56,6 +56,7 @@ class Renewals:
         frames = []
         while due and self._requests.has_room_for_progress:
             batch = dict.fromkeys(take_batch(due))  # This removes duplicates and keeps the order.
+            # Since an attempt was queued, an ordinary renewal may have sent its progress, or it may have been dropped.
             attempts = [attempt for attempt in batch if attempt.progress and attempt.attempt_id in self._slots]
             if attempts:
                 frames.append(self._renew_frame(attempts, now))

@@ -9,8 +9,10 @@ The phase of an attempt says what may need resending:
 - STARTING and RELEASING: its `start` or `release` is not acknowledged. To *release* is to return a task unrun.
 - RUNNING and REPORTING: it has a lease. In REPORTING, its `finish` is not acknowledged.
 
-`late` has the attempts and steps that have outlasted their leases. `node_starts_next` says that the server is recent
-enough to take back an attempt that it has started.
+`late` has the attempts and steps that have outlasted their leases.
+
+A server can start an attempt with its offer. If `node_starts_next` is true, the server is recent enough to take such an
+attempt back when the worker releases it. The flag is named after another feature that those servers have.
 """
 
 from collections.abc import Mapping
@@ -44,12 +46,13 @@ class Resumption:
         """
         outgoing = self._outgoing
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
-            queue.clear()
+            queue.clear()  # The code below queues the unsent items again, together with the unacknowledged ones.
         self._resend_late_work(now)
         # A successor takes over the slot of a finished attempt. Its start is resent within that attempt's `finish`.
         successors = {attempt.successor for attempt in self._slots}
         for attempt in list(self._slots):
             if attempt.phase is Phase.OFFERED:
+                # An offer that the server does not list has been taken back. A draining worker starts no offer at all.
                 if attempt.attempt_id not in server_attempts or self._is_draining:
                     self._slots.remove(attempt)
             elif attempt.phase is Phase.STARTING:
@@ -92,7 +95,8 @@ class Resumption:
             # The task is unknown here, hence `{}`. A release needs only the id and the token.
             self._outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
         elif was_never_received and self._node_starts_next:
-            # Its started offer was lost with the connection. An expired lease would use one of the task's attempts.
+            # The server started it with an offer that never arrived, so no handler has run. It is released, because
+            # letting its lease expire would use up one of the task's attempts.
             undelivered = Attempt(attempt_id, item["fencing_token"], {}, phase=Phase.RELEASING)
             self._slots.add(undelivered)
             self._outgoing.releases.append(undelivered)

@@ -42,7 +42,7 @@ class BlockageMonitor:
         self._protocol = protocol
         self._attempts = attempts
         self._runners = runners
-        self._intake = intake
+        self._intake = intake  # It limits what the worker asks the server for to what it can run.
         self._shutdown = shutdown
         self._log_event = log_event
         self._awake_at = elapsed()  # the monotonic time of the last call of `report_stall`
@@ -91,11 +91,13 @@ class BlockageMonitor:
             self._attempts.abandon(attempt)  # Its slot is reused, although the handler still runs.
             self._log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(stuck_handlers))
             if self._attempts.run_in(attempt) is RunIn.COROUTINE and self._intake.is_loop_blocked:
-                # The loop cannot be replaced, because the program's clients and locks are bound to it.
+                # The worker cannot just create a new loop, because the program's async HTTP or database clients and
+                # its locks are bound to this one.
                 self._shutdown.drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
-        # Async Django tasks share yet another event loop, `lasting_loop`.
+        # Async Django tasks run in a third event loop, `lasting_loop`, which a stuck handler can block as well.
         if stuck_handlers and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
             self._shutdown.drain_for_restart("a task blocks the event loop of other async Django tasks")
-        # One outage can leave a stuck handler in every slot, which must not stop the worker. It takes more than that.
+        # One outage of another service can leave a stuck handler in every slot, which must not stop the worker. So the
+        # process is replaced only when it has more stuck handlers than slots.
         if len(stuck_handlers) > self._protocol.profile.concurrency:
             self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")

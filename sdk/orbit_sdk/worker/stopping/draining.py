@@ -54,7 +54,7 @@ class Shutdown:
         self._attempts = attempts
         self._pools = pools
         self._drain_timeout = drain_timeout
-        self._recycling = recycling
+        self._recycling = recycling  # None unless this process has a supervisor.
         self._log_event = log_event
         self._loop = asyncio.get_running_loop()
         self._interrupted: set[Attempt] = set()  # The attempts whose child processes `_end_drain` has killed.
@@ -147,9 +147,13 @@ class Shutdown:
             self._begin_drain()
 
     def follow_supervisor(self, now: float) -> None:
-        """Under a supervisor, obey its request to stop, check the limits, and ask for a replacement when one is due."""
+        """Under a supervisor, obey its request to stop, check the limits, and ask for a replacement when one is due.
+
+        The worker's event loop calls this regularly.
+        """
         if self._recycling is None:
             return
+        # The flag stays set. Without the second test, the next call would count as a second `stop`, and exit at once.
         if self._recycling.stop_requested and not self._stopping.has_deadline:
             self.stop()
         self.check_limits()

@@ -28,8 +28,8 @@ def main() -> None:
     has_exited, _, _ = select.select([sys.stdin], [], [], instructions["lease_seconds"])
     if not has_exited:  # The worker's process lives on after its run, and by now the leases have expired.
         return
-    # Kill the subprocesses that tasks have left. Another program, the reaper, does this too, but they must be gone
-    # before the reports let a retry begin.
+    # Kill the subprocesses that tasks have left. A separate cleanup process does this too, but it may be slower than
+    # this one, and the subprocesses must be gone before the reports let a retry begin.
     if instructions["orphans"] is not None:
         kill_orphans(*instructions["orphans"])
     failure = asyncio.run(_report(Credentials(**instructions["credentials"]), instructions["messages"]))

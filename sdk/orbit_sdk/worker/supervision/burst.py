@@ -51,11 +51,11 @@ class Burst:
     updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
     is_done: bool = field(default=False, init=False)  # The command reads it to tell this ending from a failure.
     _update_at: float = field(default=0.0, init=False)
-    _worked_at: float = field(default_factory=time.monotonic, init=False)  # When Orbit last answered TASKS or NOTHING.
+    _worked_at: float = field(default_factory=time.monotonic, init=False)  # `_has_work` counts its patience from here.
 
     def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
         """Poll until the work is done, and then call `drain`. This runs as a background job."""
-        checked_at = time.monotonic()
+        checked_at = time.monotonic()  # When a check last ended without an error.
         while not stopping.wait(POLL_SECONDS):
             try:
                 self.is_done = self._has_finished()
@@ -94,7 +94,7 @@ class Burst:
         it for at most PATIENCE_SECONDS.
         """
         due = self._ask()
-        if due in ("TASKS", "NOTHING"):
+        if due in ("TASKS", "NOTHING"):  # No other kind of work is keeping the command waiting.
             self._worked_at = time.monotonic()
             return due == "TASKS"
         is_overdue = time.monotonic() - self._worked_at >= PATIENCE_SECONDS

@@ -72,7 +72,8 @@ class Child:
 
     def _read_beats(self) -> None:
         now = time.monotonic()
-        # After a longer gap, the supervisor was frozen too, as by `docker pause`. That is not the child's fault.
+        # Each poll adds at most BEAT_SECONDS. A longer gap between polls means that the supervisor was frozen too, as
+        # by `docker pause`, and that must not count as the child's silence.
         self.silent_seconds += min(now - self._polled_at, BEAT_SECONDS)
         self._polled_at = now
         with suppress(BlockingIOError, ConnectionError):  # macOS reports the exit of the child as a reset.
@@ -100,7 +101,10 @@ class Child:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether it hangs during its startup, or is silent although all of its tasks have timed out."""
+        """Whether it hangs during its startup, or is silent although all of its tasks have timed out.
+
+        The last beat's `timeout_seconds` is the time that its running attempts had left until the last one timed out.
+        """
         if Notice.CONFIGURED not in self.notices:
             return self.silent_seconds > STARTUP_SECONDS
         return self._beat is not None and self.is_silent and self.silent_seconds > self._beat.timeout_seconds

@@ -16,7 +16,7 @@ from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.running.system.forks import detach_on_fork
 
 LIVE_SECONDS = 60.0  # How long the worker may be silent.
-READY_SECONDS = 15.0  # How long a part may go without success. It bridges a reconnect or the replacement of a process.
+READY_SECONDS = 15.0  # How long the worker or the relay may fail. It outlasts a reconnect or a process's replacement.
 REQUEST_SECONDS = 5.0
 PORT_MAX = 65_535
 
@@ -56,7 +56,10 @@ class Health:
             self._connected_at = self._beat_at
 
     def record_round(self, outcome: object, *, interval: float = 0.0) -> None:
-        """Record a round of the relay unless it failed. The relay then pauses for up to `interval` seconds."""
+        """Record a round of the relay, unless its `outcome` is an exception.
+
+        The relay then pauses for up to `interval` seconds, so the next round does not count as late until then.
+        """
         if not isinstance(outcome, Exception):
             self._round_due_at = time.monotonic() + interval
 

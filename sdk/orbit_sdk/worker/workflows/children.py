@@ -78,6 +78,7 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides = _overridden_fields(child, options)
     child = replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
+    # In a Django project with several tenants, a child gets its tenant's keys and tags. Other children are unchanged.
     return within_tenant(handler, child, parent.task.tags)
 
 
@@ -139,7 +140,10 @@ def _arguments(name: str, positional: Any, options: ChildOptions) -> Sequence[An
 
 
 def adopt(parent: Parent, children: Iterable[SubmitTask]) -> list[SubmitTask]:
-    """Make each task a child of the running attempt. Orbit wakes a parent only for its own children."""
+    """Make each task of a gather a child of the running attempt, because Orbit wakes a parent only for its own.
+
+    Raises InvalidRequest for an option with which the parent might never get the child's result.
+    """
     task_id = parent.task.task_id
     adopted = []
     for number, child in enumerate(children):

@@ -130,7 +130,8 @@ def _with_sorted_keys(value: Any) -> Any:
 
 def _masked(content: str, since: int) -> str:
     """Replace the values that a handler may generate again in each attempt: UUIDs, and times near the present."""
-    # A time counts as generated if it lies between a day before the submission and about a month from now.
+    # A handler computes such a time from its clock, as in "now" or "in 30 days". So a time counts as generated if it
+    # lies between a day before the submission and about a month from now. Any other time is data, and must match.
     earliest, latest = since - _DAY_SECONDS, time.time() + 32 * _DAY_SECONDS
 
     def mask(match: re.Match[str]) -> str:

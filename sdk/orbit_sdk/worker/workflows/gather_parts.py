@@ -22,7 +22,7 @@ _RECORD_BYTES = 200  # An allowance for the record of a whole gather, apart from
 
 
 class GatherParts:
-    """The recorded parts of the gather `name`. `done` has the results of the task's steps by name."""
+    """The recorded parts of the gather `name`. Each is stored as a step, and `done` has the steps by name."""
 
     def __init__(self, name: str, done: Mapping[str, Any]) -> None:
         self._gather = name
@@ -68,7 +68,10 @@ def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[st
 
 
 def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
-    """Whether the task's step limits allow this part, and after it the record of the whole gather."""
+    """Whether the limits on the number and the size of a task's steps leave room for this part.
+
+    Room must also remain for the record of the whole gather, which lists the ids of all its `children`.
+    """
     placeholder_ids = ["0" * 32] * children  # as long as real task ids
     gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
     return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

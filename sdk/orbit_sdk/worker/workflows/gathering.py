@@ -67,7 +67,7 @@ class Gathers:
         self._journal = journal
         self._waits = waits
         self._now = now
-        self._numbers = numbers
+        self._numbers = numbers  # The Python types to which JSON numbers are decoded.
         self._counts: Counter[str | None] = Counter()  # by the step that made the call, if any
 
     def run(self, gather: Gather) -> Work:
@@ -150,6 +150,7 @@ class Gathers:
           without a child could wait, they could fill the queue, and each would wait for another to end.
         """
         if accepted:
+            # The end of its children makes room in the queue, so the task is woken then, or else after a while.
             part = new_part(self._task_id, order, accepted)
             if fits_step_limits(part, self._journal.done, len(gather.children)):
                 yield from self._journal.record(parts.next_step_name, part)
@@ -212,9 +213,9 @@ class Gathers:
         outcomes_step = step_codec.outcomes_name(gather.name)
         if outcomes_step in self._journal.done:
             recorded_outcomes = [step_codec.decode_outcome(outcome) for outcome in self._journal.done[outcomes_step]]
+            # A replay trusts the record only if all children succeeded, because the others may have been replayed too.
             if not is_replay or all(outcome.succeeded for outcome in recorded_outcomes):
                 return recorded_outcomes
-        # A replay reads unsuccessful children again: they may have been replayed too.
         current_outcomes = yield Call(gather.read_outcomes, (task_ids,), blocks=True)
         if current_outcomes is None:
             if is_replay:
@@ -223,7 +224,7 @@ class Gathers:
         encoded_outcomes = [step_codec.encode_outcome(outcome) for outcome in current_outcomes]
         # If the record does not fit, later attempts read the outcomes from Orbit again.
         yield from self._journal.record_if_it_fits(outcomes_step, encoded_outcomes)
-        # Numbers get the types with which a later attempt reads them from the record.
+        # The round trip through JSON gives numbers the types that a later attempt will read from the record.
         return [
             step_codec.decode_outcome(decode(encode_text(marked(outcome)), numbers=self._numbers))
             for outcome in encoded_outcomes

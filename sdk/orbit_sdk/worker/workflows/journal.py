@@ -38,7 +38,7 @@ class Journal:
     def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
         self._report = report
-        self._numbers = numbers
+        self._numbers = numbers  # The Python types to which JSON numbers are decoded.
 
     def record(self, name: str, result: Any) -> Work:
         """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
@@ -59,7 +59,8 @@ class Journal:
     def record_result(self, name: str, result: Any) -> Work:
         """Record the return value of a step's function.
 
-        If the value looks like the record of a wait, a second record is written first, which says that it is a result.
+        A result such as `{"until": …}` looks like the record of a sleep, so a later attempt would refuse it as another
+        kind of step. A *marker* is then recorded first, which says that the value is a result.
         """
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
             yield from self.record(step_codec.result_marker_name(name), None)

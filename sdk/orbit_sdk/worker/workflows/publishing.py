@@ -96,7 +96,10 @@ class ChildPublisher:
             self._creates_queues = True
 
     def expect(self, task: Any) -> None:
-        """Receive each App or Django task that becomes a child. Only a subclass that runs children needs this."""
+        """Do nothing. `build_child` calls this hook with each App or Django task that becomes a child.
+
+        A subclass that runs the children itself, as in tests, overrides it to learn their functions.
+        """
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
         """Submit one child under an idempotency key. After a conflict, try the forms that older releases sent."""
@@ -153,8 +156,8 @@ class ChildPublisher:
         # After a conflict, `publish` tries the forms that older releases sent.
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
-        # Look past the items that were refused because a queue is full. A later item may have an unknown outcome. It
-        # may have been accepted, and the caller needs the ids of all accepted items.
+        # The caller needs the ids of all accepted items, even if a full queue has refused others. An item with an
+        # unknown outcome may have been accepted, so the batch is repeated if the first other failure is of that kind.
         other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
         if other_failures and other_failures[0].to_repeat:  # Its outcome is unknown, or it was not attempted.
             raise OutcomeUnknown(str(other_failures[0].error))  # `_retry_until_known` sends the batch again.
@@ -176,7 +179,7 @@ class ChildPublisher:
         outcomes = []
         for task_id in task_ids:
             task = siblings.get(task_id) or self.client.get_task(task_id)
-            while task.replayed_as is not None:
+            while task.replayed_as is not None:  # The outcome of the child's latest replay counts.
                 task = siblings.get(task.replayed_as) or self.client.get_task(task.replayed_as)
             if not task.ended:
                 return None

@@ -56,7 +56,8 @@ class SignalWaits:
         # A wait inside a step that this attempt skips may have used the signal's name already. Its timeout must not
         # count for this wait, which then gets a numbered name.
         first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
-        if len(signals) == 1 and is_first and not step_codec.is_timeout_in_other_step(first_timeout, scope):
+        is_first_for_one_signal = len(signals) == 1 and is_first
+        if is_first_for_one_signal and not step_codec.is_timeout_in_other_step(first_timeout, scope):
             return signals[0]
         return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
 
@@ -77,6 +78,7 @@ class SignalWaits:
             return received
 
         until = yield from self._deadline(name, signals, seconds)
+        # The deadline is compared with `woken_at`, the time at which Orbit woke the task, and not with the clock.
         # An attempt gets the signals only at its start. If it was woken before the deadline, it can lack a signal that
         # arrived in time. The wait therefore times out only in an attempt that was woken after the deadline.
         if until is None or self._waits.woken_at < until:
@@ -128,6 +130,7 @@ def checked_signals(names: Iterable[str]) -> list[str]:
     """Return the distinct names. Raises ConfigError."""
     if isinstance(names, str) or not isinstance(names, Iterable):
         raise ConfigError(f"wait_for_any: names must be a list of signal names, not {names!r}")
+    # The keys of a dictionary remove duplicates and keep the order.
     checked = {checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX): None for name in names}
     if not 1 <= len(checked) <= WAIT_SIGNALS_MAX:
         raise ConfigError(f"wait_for_any: names must have 1 to {WAIT_SIGNALS_MAX} elements, not {len(checked)}")

@@ -1,7 +1,9 @@
 """Defines the names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
 
 Orbit stores a task's progress as named JSON values, which it calls steps. The SDK uses them for its own records too.
-This module has the formats of those records, then tests that tell them from the results of real steps, and then the
+A *gather* submits child tasks and waits for them, and a *try* is one call of a step's function.
+
+This module has the formats of the SDK's records, then tests that tell them from the results of real steps, and then the
 records' names. A name that contains a step's name uses a `digest` of it, so that its length is fixed.
 
 Two formats look odd. Workers of different releases share tasks during a deploy, and those of release 1.0.0 (5c42f5a)
@@ -141,7 +143,10 @@ def is_gather_without_fingerprint(value: object) -> bool:
 
 
 def needs_result_marker(result: object) -> bool:
-    """Whether a later attempt could take this result of a step for the record of a wait."""
+    """Whether a later attempt could take this result of a step for the record of a wait.
+
+    Such a result gets a second record, the *marker*, whose name comes from `result_marker_name`.
+    """
     return _has_members(result, "until") or _is_gather(result)
 
 
@@ -196,7 +201,10 @@ def exception_name(step: str, number: int) -> str:
 
 
 def release_name(exception: str) -> str:
-    """Name the record which says that the exception ended an attempt after all, so that its step can run again."""
+    """Name the record which cancels that of a caught exception, because the task failed with it after all.
+
+    A retry then runs the step again, instead of raising the recorded exception.
+    """
     return f"{exception}:released"
 
 

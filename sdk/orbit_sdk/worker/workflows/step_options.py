@@ -104,7 +104,8 @@ def _take_atomic(function: StepFunction, kwargs: dict[str, object], *, once: boo
     parameter = _parameter_for(function, "atomic")
     if parameter is None:
         return kwargs.pop("atomic")
-    # The function may depend on the keyword, so it stays in `kwargs` even if it counts as the option.
+    # A function that names the parameter wants the keyword for itself. With only `**kwargs`, the caller may mean the
+    # option, which a database's alias or True suggests. The function may still read the keyword, so it is not removed.
     is_option = parameter.kind is Parameter.VAR_KEYWORD and not once and _selects_database(kwargs["atomic"])
     return kwargs["atomic"] if is_option else False
 
@@ -137,6 +138,7 @@ def _parameter_for(function: StepFunction, keyword: str) -> Parameter | None:
     try:
         parameters = signature_of(function).parameters.values()
     except (TypeError, ValueError):  # Some built-in functions, such as `dict`, have no signature.
+        # They are assumed to accept any keyword.
         return Parameter("kwargs", Parameter.VAR_KEYWORD)
     for parameter in parameters:
         is_named = parameter.name == keyword and parameter.kind in (

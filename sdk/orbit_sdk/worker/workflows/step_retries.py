@@ -45,12 +45,13 @@ class StepRetry:
         is_safe = self.policy.mode == RetryMode.SAFE  # The work is declared safe to repeat.
         if isinstance(error, Fail):
             return is_safe and error.retryable
-        if isinstance(error, WaitTimeout):
+        if isinstance(error, WaitTimeout):  # The timeout is recorded, so another try would time out again.
             return False
         if isinstance(error, (Retry, *(self.retry_on or ()))):
             return True
         if isinstance(error, BaseExceptionGroup):
             return all(map(self.applies_to, error.exceptions))
+        # Any other error is retried only if the work is safe to repeat, and `retry_on` does not limit the errors.
         return is_safe and self.retry_on is None
 
     def backoff(self, error: Exception, tries: int) -> timedelta:
@@ -105,7 +106,7 @@ class Tries:
             if tries > 1:
                 yield from self._journal.record_if_it_fits(record_name, step_codec.LAST_TRY)
             return
-        yield from self._journal.record(record_name, None)
+        yield from self._journal.record(record_name, None)  # The record needs no value, because it is only counted.
         place = f"step {step!r}, try {tries} of {retry.tries_max}"
         retry.ctx.log.warning("%s raised %s", place, type(error).__name__, exc_info=error)
         suspended = Suspended({"until": format_instant(due_at)}, retry_of=_failure(step, place, error))

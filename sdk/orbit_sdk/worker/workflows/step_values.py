@@ -17,8 +17,8 @@ from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 
-# A task's converted result has a similar mark, and this one must differ from it. A step may return such a result as
-# plain JSON, and must get it back unchanged.
+# The converted result of a task is wrapped too, with the mark "$orbit.typed". A step may return such a wrapped result
+# as plain JSON, and must get it back unchanged. So steps use another mark.
 _MARK = "$orbit.value"
 
 
@@ -33,6 +33,7 @@ class StepValues:
         """Return the value as it is recorded. Raises Fail."""
         try:
             form = recorded_form(value)
+            # `recorded_form` returns plain JSON itself, even if that JSON happens to look like a converted value.
             if form is not value and _is_converted(form):
                 # Raise unless the annotation restores the value. The last two arguments only word the message.
                 require_round_trip(value, form[_MARK], _return_annotation(self._function), "result", "->")

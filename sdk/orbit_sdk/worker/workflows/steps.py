@@ -103,7 +103,7 @@ class Steps:
         self.done = self._journal.done  # the values of the task's records, by name
         self._report = report
         self.in_coroutine = in_coroutine
-        self._numbers = numbers
+        self._numbers = numbers  # The Python types to which JSON numbers are decoded.
         # What the task waits for, once it is suspended. `Context` reads it to notice a task that caught `Suspended`.
         self.wait = self._waits.pending
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
@@ -165,7 +165,7 @@ class Steps:
         return self._gathers.next_name(self.current)
 
     def use(self, name: str) -> None:
-        """Claim a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
+        """Take a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
         self.raise_if_handed_back()
         if self.current in self.atomic_names:
             advice = "move it before or after that step"
@@ -218,7 +218,7 @@ class Steps:
         return snooze or self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
-        """Claim a name like `use`, for an operation that is not allowed inside a once step. Raises ConfigError."""
+        """Take a name like `use`, for an operation that is not allowed inside a once step. Raises ConfigError."""
         self.use(name)
         if self._is_inside_once_step():
             raise ConfigError(
@@ -251,7 +251,7 @@ class Steps:
             retry = None  # The task's `step_retry` is ignored here, because a task cannot wait while a step is open.
         if retry is not None:
             refused = (*refused, Retry)  # `Retry` says that a once step has had no effect, and may be tried again.
-        if once or retry:
+        if once or retry:  # Once steps cannot be nested, and a task cannot wait for a backoff while one is open.
             self._use_outside_once_step(name)
         else:
             self.use(name)
@@ -263,7 +263,7 @@ class Steps:
         if caught is not None:
             self._used_names.remove(name)  # A loop may try it again.
             caught.add_note(f"Step {name!r} raised this in an earlier attempt, and did not run again.")
-            if retry is not None:
+            if retry is not None:  # The task's code got this exception, so the step was not to be tried again.
                 self.tries.final_errors.append(caught)
             raise caught
         if name in self.done:
@@ -450,6 +450,7 @@ class Steps:
         """Return the first signal's name and payload, or None after the timeout. See `Context.wait_for_any`."""
         self.raise_if_handed_back()
         step = self.current
+        # Waits are numbered separately within each call of a step, which `scope` identifies.
         scope = None if step is None else f"call {self._calls[step]} of {step}"
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)

@@ -42,10 +42,12 @@ class Waits:
 
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object]) -> Work:
         """Suspend the task, or call `pause` if little time is left."""
+        # A short sleep needs no record. But if an earlier attempt has recorded a deadline, that deadline applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
             yield Call(pause, (max(0.0, seconds),))
             return
         until = yield from self.deadline(name, seconds, WaitKind.SLEEP)
+        # If the server woke the task after the deadline, the sleep is over, even if the local clock is behind.
         seconds_left = 0.0 if self.woken_at >= until else (until - self._now()).total_seconds()
         if seconds_left >= SHORT_SECONDS:
             raise self.suspended(until=until)

@@ -1,4 +1,8 @@
-"""Admin pages of the audit log, with search and export as CSV or JSON Lines."""
+"""Admin pages of the audit log, with search and export as CSV or JSON Lines.
+
+Each entry of the log records an action, its object, and its *actor*: who performed it, such as a user of the admin
+site, a management command, or a program with a credential.
+"""
 
 from collections.abc import Iterator
 from itertools import chain
@@ -63,12 +67,12 @@ class AuditEntryAdmin(OrbitModelAdmin):
     list_before_template = "orbit/audit_export.html"
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
-        """Looks up the objects and credentials that the entries on this page refer to."""
+        """Builds Django's list, and gives each entry the `object_link` and `actor_link` that its columns show."""
         change_list = super().get_changelist_instance(request)
         entries = change_list.result_list
-        references = {(entry.object_type, entry.object_id) for entry in entries}
-        references |= {("credential", entry.actor) for entry in entries if entry.actor_kind == ActorKind.CREDENTIAL}
-        links = audit_references.links(request, references)
+        objects = {(entry.object_type, entry.object_id) for entry in entries}
+        objects |= {("credential", entry.actor) for entry in entries if entry.actor_kind == ActorKind.CREDENTIAL}
+        links = audit_references.links(request, objects)
         for entry in entries:
             entry.object_link = links.get((entry.object_type, entry.object_id))
             is_credential = entry.actor_kind == ActorKind.CREDENTIAL

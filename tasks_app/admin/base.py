@@ -86,7 +86,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     actions: tuple[str, ...] | None = None
     keyset = "pk"  # the unique, time-ordered field that lists are sorted and paged by
     is_oldest_first = False
-    is_large = False  # the table grows with the number of tasks, so `scanned` goes through all tenants' rows
+    is_large = False  # whether the table grows with the number of tasks; `scanned` explains the effect
     tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NO_TENANT if it has none
     hidden_fields: tuple[str, ...] = ()  # fields that are never shown, such as digests
     rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
@@ -349,7 +349,8 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def report(self, request: HttpRequest, action: AdminAction, outcome: Outcome, back: str) -> HttpResponse:
         """Shows the outcome of an action, and leads to the page `back`."""
         if outcome.secret is not None:
-            # The secret appears only in this `no-store` response, never in a message or the session.
+            # The action has created a secret, such as a token. It appears only in this response, which browsers do not
+            # cache. A redirect would need a message, which Django stores in a cookie or the session.
             file = None if outcome.document is None else _as_download(request, outcome.document)
             return self.render(request, "secret.html", action.title, outcome=outcome, file=file, back=back)
         messages.add_message(

@@ -31,6 +31,8 @@ _NODE_TONES = {"STARTING": "info", "SERVING": "success", "DRAINING": "warning", 
 
 @admin.register(models.CredentialQueue)
 class CredentialQueueAdmin(OrbitModelAdmin):
+    """Lists the queues to which credentials are limited."""
+
     tenant_path = "credential__namespace_id"
     list_display = ("credential", "queue")
     list_select_related = ("credential", "queue__namespace__application")
@@ -51,6 +53,7 @@ class ResourceKeyAdmin(OrbitModelAdmin):
     panel_template = "orbit/resource_key.html"
 
     def panel(self, target: models.ResourceKey, operator: Operator) -> dict[str, Any]:
+        """Returns the first tasks that have one of the key's permits, each with its call, and the number of all."""
         holders = models.Task.objects.filter(resource=target, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
         with_payloads = calls.with_payload_start(holders, may_read=operator.may(Right.READ_PAYLOAD))
         first_holders = with_payloads.select_related("queue", "handler")[:HOLDERS_SHOWN_MAX]
@@ -59,11 +62,15 @@ class ResourceKeyAdmin(OrbitModelAdmin):
 
 @admin.register(models.EventHead)
 class EventHeadAdmin(OrbitModelAdmin):
+    """Lists the latest position of each namespace's event feed."""
+
     list_display = ("namespace", "position")
 
 
 @admin.register(models.PlanVersion)
 class PlanVersionAdmin(OrbitModelAdmin):
+    """Lists the stored definitions of plans. A plan submits a task on a schedule."""
+
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "version", "created_at")
     payload_fields = ("definition",)
@@ -71,6 +78,8 @@ class PlanVersionAdmin(OrbitModelAdmin):
 
 @admin.register(models.PlanFiring)
 class PlanFiringAdmin(OrbitModelAdmin):
+    """Lists the runs of plans: what happened at each scheduled time."""
+
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "fire_time", "shown_status", "version", "task_id")
     list_filter = ("status",)
@@ -87,6 +96,8 @@ class UnresponsiveNodeFilter(filters.UnresponsiveFilter):
 
 @admin.register(models.Node)
 class NodeAdmin(OrbitModelAdmin):
+    """Lists Orbit's servers, which belong to no tenant."""
+
     tenant_path = NO_TENANT
     list_display = ("node_id", "status", "last_sign", "roles", "version", "connections", "started")
     list_filter = (UnresponsiveNodeFilter,)
@@ -117,5 +128,7 @@ class NodeAdmin(OrbitModelAdmin):
 
 @admin.register(models.OperatorTenant)
 class OperatorTenantAdmin(OrbitModelAdmin):
+    """Lists the applications to which users are restricted."""
+
     tenant_path = "application_id"
     list_display = ("user_id", "application")

@@ -125,12 +125,14 @@ def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
     ticks_below_longest = sum(value < longest for value, _label in _WAIT_TICKS)
     first = max(0, ticks_below_shortest - 1)
     end = max(_WAIT_TICKS_MIN, ticks_below_longest + 1)
-    return _WAIT_TICKS[min(first, end - _WAIT_TICKS_MIN) : end]
+    first = min(first, end - _WAIT_TICKS_MIN)  # A range with too few ticks is widened downwards.
+    return _WAIT_TICKS[first:end]
 
 
 def _chart(
     name: str, title: StrOrPromise, subtitle: StrOrPromise, overview: Overview, series: list[Series], **options: Any
 ) -> dict[str, Any]:
+    """Returns the context of one chart. `charts.js` draws it from the member `json`."""
     data = {
         "times": [_wall_clock_ms(at) for at, _figures in overview.points],
         "zone": timezone.get_current_timezone_name(),

@@ -72,7 +72,7 @@ def steps(request: HttpRequest) -> list[Step]:
 
 def _steps_of(operator: Operator) -> list[Step]:
     """Returns all steps, each with whether it is done and with a link to its form."""
-    is_restricted = operator.application_ids is not None  # to some applications
+    is_restricted = operator.application_ids is not None
     application, namespace, queue = _being_set_up(operator)
     credentials = _worker_credentials(queue)
     has_credential = credentials.exists()
@@ -122,7 +122,7 @@ def _steps_of(operator: Operator) -> list[Step]:
         Step(
             _("Start a worker"),
             _("The program that takes tasks from the queue and runs them."),
-            is_done=credentials.exclude(last_used_at=None).exists(),
+            is_done=credentials.exclude(last_used_at=None).exists(),  # A worker's credential has been used.
             is_possible=has_credential,
             code=() if queue is None else (_worker_program(queue), _worker_command()),
             has_form=False,
@@ -149,7 +149,8 @@ def _belongs_to_project(namespace: Namespace) -> bool:
     Its workers lack the example's handler, and the form cannot submit its Celery tasks.
     """
     celery_handlers = Handler.objects.filter(namespace=namespace, handler_version=celery_calls.VERSION)
-    # A derived credential is one that a Django project computes from its own secret.
+    # Only a Django project has a derived credential, which it computes from its own secret. Only a Celery project has
+    # handlers with Celery's version.
     return derived_credentials(namespace.pk).exists() or celery_handlers.exists()
 
 

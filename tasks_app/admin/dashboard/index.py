@@ -130,7 +130,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     context["passed"] = [need for need in needs if need["is_clear"] and need["name"] not in _NEVER_PASSED]
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
-        # `latest` has the times at which the most recent unknown outcomes arose.
+        # The trend counts new unknown outcomes. That tile's `latest` has the times at which they arose.
         context["trend"] = current_trend(application_ids(request), tile_result("unknown", request).latest, now_us)
     if request.user.has_perm(_tiles["cleanup"].right):
         context["space"] = space.report(application_ids(request))
@@ -151,7 +151,7 @@ def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
         "explanation": tile.explanation or _EXPLANATIONS.get(tile.name, ""),
         "tone": "danger" if tile.name in _TASK_ERRORS else "warning",
         "count": need.count_text,
-        # how many tasks the problem keeps from starting
+        # How many tasks the problem keeps from starting. The summary is built only to format that number.
         "waiting": "" if need.waiting is None else AttentionSummary(need.waiting, oldest_at=None).count_text,
         "is_clear": need.count == 0,
         "oldest": age(need.oldest_at),
@@ -194,11 +194,11 @@ def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
 def cached_for_tenants(name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
     """Returns `find(tenants)` for the user's applications, and caches it under `name` for `CACHE_SECONDS`.
 
-    All results share one cache entry, so that `clear_attention_cache` can remove them together.
+    All results are cached under one key, so that `clear_attention_cache` can remove them together.
     """
     tenants = application_ids(request)
-    # (name, tenants) -> (when the result was found, the result). Each write renews the whole cache entry, so every
-    # result has its own time.
+    # (name, tenants) -> (when the result was found, the result). Each write restarts the expiry of the whole
+    # dictionary, so every result needs its own time to show whether it is too old.
     cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}
     found_at, result = cached.get((name, tenants), (0.0, None))
     if result is None or time.monotonic() - found_at > CACHE_SECONDS:

@@ -2,8 +2,9 @@
 
 Both are measured when the page is viewed (docs/internals/decisions/retention.md).
 
-`Tenants` are the IDs of the applications that a user may see, or None for all. An *observation* is the set of
-measurements that a server's maintenance stores periodically, so a recent one shows that maintenance runs.
+`Tenants` are the IDs of the applications that a user may see, or None for all. Retention runs only in a server
+with the maintenance role. Such a server periodically stores its measurements as an *observation*, so a recent
+observation shows that one is running.
 """
 
 import logging

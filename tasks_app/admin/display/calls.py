@@ -45,14 +45,15 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
     """
     if not may_read:
         return Value("")
-    # `is_sensitive` is true or NULL.
+    # The column `is_sensitive` is never false: it is NULL for a task that is not sensitive.
     is_shown = Q(is_sensitive=None) if among is None else Q(is_sensitive=None, pk__in=among)
     # This uses SUBSTR, because with LEFT, PostgreSQL would fetch the whole value. The extra character reveals whether
     # the payload goes on.
     start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
     is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))  # Every Celery handler has this version.
     # A Celery message with hidden or encoded arguments is read whole, because its call comes from its headers.
-    # SHOWN_MARK is a text that the sender puts into the message if nothing is hidden.
+    # Only the start is needed if the message begins with JSON arguments and contains SHOWN_MARK, a text that the sender
+    # adds if nothing is hidden.
     is_plain = Q(payload__startswith='{"args":', payload__contains=SHOWN_MARK)
     of_celery = Case(When(is_plain, then=start), default="payload", output_field=TextField())
     return Case(
@@ -96,7 +97,7 @@ def arguments_text(start: str) -> str:
     is_cut = len(start) > READ_CHARACTERS_MAX
     # `unmarked` replaces the wrappers around values that JSON lacks, such as UUIDs, with the values.
     tokens = unmarked(TOKEN.findall(start))
-    if tokens[:1] == ["{"]:
+    if tokens[:1] == ["{"]:  # An object has named arguments. Any other payload is one argument, and null is none.
         arguments, is_cut = _arguments(_members(tokens), is_cut=is_cut)
     else:
         arguments = [] if tokens == ["null"] else [_value(tokens)]
@@ -203,4 +204,5 @@ def _visible(text: str) -> str:
 def _decoded(match: re.Match[str]) -> str:
     """Decodes a run of Unicode escapes. An escape of two characters, such as that of a line break, is kept."""
     escape = match.group()
+    # Encoding the decoded text again leaves letters as they are, but keeps quotes and control characters escaped.
     return json.dumps(json.loads(f'"{escape}"'), ensure_ascii=False)[1:-1] if escape[2:] else escape

@@ -111,7 +111,11 @@ def translate(message: str) -> str:
 
 
 def _shown(name: str, part: str) -> str:
-    """Translates a placeholder's value if it is a task state. English messages keep the API's name for the state."""
+    """Returns the text for the placeholder `name`, which has matched `part` of a message.
+
+    Only a task state is translated. If its label has no translation, as in English, the API's name, such as FAILED, is
+    kept.
+    """
     if name != "state" or part not in TaskState.values:
         return part
     label = TaskState(part).label

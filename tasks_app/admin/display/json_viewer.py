@@ -45,10 +45,13 @@ def pretty_print(text: str) -> str:
     """Return the same tokens with one member per line."""
     parts: list[str] = []
     depth = 0
+    # The empty strings give the first token a predecessor, and the last one a successor.
     for previous, piece in pairwise(["", *TOKEN.findall(text), ""]):
         has_opened, closes = previous in ("{", "["), piece in ("}", "]")
         depth += has_opened - closes
-        if previous == "," or has_opened != closes:  # An empty object or array stays on one line.
+        # A line begins after a comma, after an opening bracket and before a closing one. If a closing bracket directly
+        # follows an opening one, the empty object or array stays on one line.
+        if previous == "," or has_opened != closes:
             parts.append("\n" + _INDENT * depth)
         parts.append(": " if piece == ":" else piece)
     return "".join(parts)

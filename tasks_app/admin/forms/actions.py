@@ -56,7 +56,8 @@ class ActionForm(forms.Form):
     submit_label: ClassVar[StrOrPromise | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
-    # Digests of the values that the form was rendered with. They tell the operator's edits from concurrent changes.
+    # `seen` only reveals that the target has changed. `shown` has a digest of each value that the form was rendered
+    # with, so that the operator's edits can then be told from the other person's changes.
     shown = forms.CharField(widget=forms.HiddenInput, required=False)
     key = forms.RegexField(r"\A[!-~]+\Z", widget=forms.HiddenInput, max_length=64)  # stored in ASCII columns
 

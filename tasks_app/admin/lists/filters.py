@@ -3,8 +3,8 @@
 Every filter is a URL parameter, so a filtered list can be shared.
 
 By default, a page reads a limited number of rows in the order of their primary keys, and filters those. A filter that
-knows a better way records it in the request's `Scan` (see `paging.py`). For example, `within_keys` says which range of
-keys can match, and `mark_indexed` that an index finds the matches.
+knows a better way records it in the request's `Scan`, which collects such advice for `paging.py`. For example,
+`within_keys` says which range of keys can match, and `mark_indexed` that an index finds the matches.
 """
 
 from abc import abstractmethod
@@ -63,7 +63,7 @@ def within_keys(request: HttpRequest, key_range: Q) -> Q:
 class ConditionFilter(PlainLabel, DropdownFilter):
     """A drop-down list in which each value has a label and a condition. Repeated in a URL, it matches any value."""
 
-    # value -> (label, condition). A condition can be a function, if it depends on the request or records hints.
+    # value -> (label, condition). A condition can be a function, if it reads the request or changes its `Scan`.
     options: dict[str, tuple[Any, Q | Callable[[HttpRequest], Q]]]
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
@@ -77,9 +77,9 @@ class ConditionFilter(PlainLabel, DropdownFilter):
             message = gettext("%(filter)s: choose one of the values under Filters.")
             return queryset.filter(reject(request, message % {"filter": capfirst(self.title)}))
         if len(values) > 1:
-            # A condition may record hints that hold only for its own rows. With "last hour" or "last day", the hour's
-            # range of keys would hide the rest of the day. So the conditions get a copy of the request without its
-            # `Scan`, and their hints are discarded with the copy.
+            # A condition may narrow the `Scan` to its own rows. With "last hour" or "last day", the hour's range of
+            # keys would then hide the rest of the day. So the conditions get a copy of the request without its `Scan`,
+            # and their changes are discarded with the copy.
             request = copy(request)
             vars(request).pop("orbit_scan", None)
         options = [self.options[value] for value in sorted(values)]
@@ -133,7 +133,7 @@ _sessions_of: Callable[[str, list[str]], list[str]] | None = None
 
 
 def register_session_lookup(lookup: Callable[[str, list[str]], list[str]]) -> None:
-    """Registers `lookup(worker_name, namespace_ids) -> session IDs`."""
+    """Lets `workers_app` supply `lookup(worker_name, namespace_ids) -> session IDs` for `sessions_named`."""
     global _sessions_of
     _sessions_of = lookup
 
@@ -144,7 +144,9 @@ def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
 
 
 def handlers_named(request: HttpRequest, name: str, *, in_any_module: bool = False) -> list[int]:
-    """Returns the IDs of a handler's versions, or of one for `name@version`, in the namespaces that the user may see.
+    """Returns the IDs of the handlers with this name, in the namespaces that the user may see.
+
+    Each version of a handler has its own ID. `send` finds all versions, and `send@v2` only that one.
 
     With `in_any_module`, `send` also finds `shop.tasks.send`.
     """

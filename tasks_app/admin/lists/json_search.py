@@ -60,6 +60,7 @@ def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
     pieces = _PUNCTUATION.split(text)
     phrases = sorted({piece.strip() for piece in pieces if _WHITESPACE.search(piece.strip())})
     as_typed = _in_any_spelling(f"{field}__{lookup}", text)
+    # Without punctuation, the text has no optional whitespace. With too many phrases, the condition would be too large.
     if len(pieces) == 1 or len(phrases) > _PHRASES_MAX:
         return as_typed
     unspaced = _in_any_spelling(f"{field}__unspaced__{lookup}", _WHITESPACE.sub("", text))

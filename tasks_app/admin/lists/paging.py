@@ -83,9 +83,9 @@ class Scanned:
 
 @dataclass(slots=True)
 class Scan:
-    """Hints on how to query the list, set by the filters and the search of one request.
+    """Advice on how to query the list, set by the filters and the search of one request.
 
-    `KeysetChangeList._window` applies them.
+    `KeysetChangeList._window` follows it.
     """
 
     is_indexed: bool = False  # an index finds the matches, so the list need not scan the table
@@ -160,7 +160,7 @@ class KeysetChangeList(ChangeList):
         return filters
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        """Applies the filters and the search, and collects their hints in `self.scan`."""
+        """Applies the filters and the search, and collects their advice in `self.scan`."""
         # Filter and search links start at the first page again.
         for name in (AFTER, BEFORE):
             self.params.pop(name, None)
@@ -235,7 +235,8 @@ class KeysetChangeList(ChangeList):
         _remove_parameters(request, AFTER, BEFORE, ERROR_FLAG)
         backwards = before is not None
         cursor = before if backwards else after
-        ascending = self.is_oldest_first != backwards  # A previous page is read in reverse, starting at its cursor.
+        # A previous page is read in reverse, starting at its cursor, so it inverts the list's order.
+        ascending = self.is_oldest_first != backwards
         page = self._read_page(request, cursor, ascending=ascending)
         rows = page.rows[::-1] if backwards else page.rows
         self.scanned_rows = page.scanned_rows
@@ -260,7 +261,8 @@ class KeysetChangeList(ChangeList):
     def _read_page(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> _Page:
         """Reads the matches after the cursor, until the page is full or the window ends."""
         size, key = self.list_per_page, self.model_admin.keyset
-        # Usually all candidates match, so the first try takes only one more than a page.
+        # Usually all candidates match, so the first try takes only one more than a page. If other filters leave too
+        # few of those, a second try takes CANDIDATES_MAX.
         # A list without candidates needs one try, and `_window` ignores its count of 0.
         candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
         for candidate_count in candidate_counts:
@@ -294,6 +296,7 @@ class KeysetChangeList(ChangeList):
         key, size, cursor = self.model_admin.keyset, size or BATCH_ROWS, None
         while True:
             matches, boundary = self._window(request, cursor, CANDIDATES_MAX, ascending=True)
+            # The prefetches of related rows are cleared, and the key is selected once even if `columns` names it.
             matches = matches.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
             unread = matches
             while rows := list(unread[:size]):
@@ -317,7 +320,7 @@ class KeysetChangeList(ChangeList):
         - If it has candidates: after `candidate_count` of them.
         - If no index finds the matches, or the search needs a range of keys: after `SCANNED_ROWS_MAX` of the rows that
           the model admin's `scanned` returns, which are usually the whole table.
-        - If a filter has narrowed the list to a part of an index: after `SCANNED_ROWS_MAX` entries of that part.
+        - If a filter has narrowed the list to a part of an index: after `SCANNED_ROWS_MAX` rows of that part.
         - Otherwise an index finds exactly the matches, and the window has no end.
         """
         key, scan = self.model_admin.keyset, self.scan
@@ -333,7 +336,7 @@ class KeysetChangeList(ChangeList):
         if not scan.is_indexed or scan.search_in_range:
             scanned = self.model_admin.scanned(request, self.root_queryset)
             boundary = _scan_boundary(scanned, window & scan.key_range, key, ascending=ascending)
-            if not scan.is_indexed:
+            if not scan.is_indexed:  # Otherwise the scan only sets the boundary, and the filter's own index is used.
                 index, scope = scanned.index, scanned.scope
         elif scan.narrowed is not None:
             boundary = _scan_boundary(scan.narrowed, window & scan.key_range, key, ascending=ascending)
@@ -435,6 +438,7 @@ def _is_supported(model: Any, lookup: str, values: list[Any]) -> bool:
     column, operator = _parse_lookup(model, lookup)
     if operator in _COMPARISONS:
         return column is not None
+    # The remaining operators compare text. MySQL and MariaDB refuse to compare an ASCII column with other characters.
     if isinstance(column, AsciiField):
         return all(value.isascii() for value in values)
     return isinstance(column, CharField | TextField)

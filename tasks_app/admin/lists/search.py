@@ -58,8 +58,8 @@ class SearchMixin:
     ) -> tuple[QuerySet[Any], bool]:
         """Filters by the first mode that returns a `Match`, or by the mode that the URL names.
 
-        The request's `Scan` collects hints from the filters and the search on how to read the list's rows cheaply. This
-        method adds those of the match. The second result is Django's "may have duplicates".
+        The request's `Scan` collects advice from the filters and the search on how to read the list's rows cheaply.
+        This method copies the match's advice into it. The second result is Django's "may have duplicates".
         """
         term = search_term.strip()
         if not term:
@@ -75,6 +75,7 @@ class SearchMixin:
                     scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
                 scan.candidates = scan.candidates or match.candidates
                 scan.key_range &= match.key_range
+                # If the match has `in_range`, the list applies that to `unsearched`, instead of `match.condition`.
                 scan.unsearched, scan.search_in_range = queryset.filter(match.key_range), match.in_range
                 return queryset.filter(match.condition, match.key_range), False
         scan.is_indexed = True  # No mode found anything, so the list has nothing to scan.
@@ -107,7 +108,7 @@ class SearchMixin:
         return " / ".join(str(capfirst(column.verbose_name)) for column in fields)
 
     def _conditions(self, search_fields: Sequence[str], term: str) -> list[Q]:
-        """Returns a condition for each search field that can hold the term. Field names begin with "=" or "^"."""
+        """Returns a condition for each search field that can store the term. Field names begin with "=" or "^"."""
         conditions = []
         for search_field in search_fields:
             kind, path = search_field[0], search_field[1:]

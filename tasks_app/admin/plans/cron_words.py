@@ -24,6 +24,7 @@ def in_words(expression: str) -> str:
     # `standard_form` turns shortcuts such as @daily into five fields.
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
+    # With a single minute, a few hours read best as times of day, such as "at 09:30, 13:30".
     hour = _expand_hours(hour) if minute.isdecimal() else hour
     parts = _days(day, weekday)
     if month != "*":

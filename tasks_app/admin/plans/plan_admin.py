@@ -109,7 +109,7 @@ def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
 def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     principal = allowed(operator, Right.OPERATE_PLAN, plan)
     accepted = trigger(principal, plan.plan_id, key=data["key"], actor=operator.actor)
-    if accepted.has_joined:
+    if accepted.has_joined:  # The receipt is that of an existing task.
         message = _("No task was created, because task %(task)s has the same unique key and is unfinished.")
         return Outcome(message % {"task": accepted.receipt.task_id}, is_warning=True)
     return Outcome(_("Task %(task)s was submitted.") % {"task": accepted.receipt.task_id})
@@ -225,7 +225,7 @@ class PlanAdmin(CreatingAdmin):
         view = plans.get(operator_of(target.namespace_id), target.plan_id)
         definition = None if view.definition is None else plans.read_stored(view.definition)
         schedule = _schedule_of(definition)
-        # If the schedule is unreadable, the times are shown without a description.
+        # If the schedule is unreadable, the times are shown without a description, and in no second time zone.
         times = [(to_datetime(at), None) for at in view.next_fire_times]
         upcoming = Upcoming(description="", timezone=None, times=times)
         if schedule is not None:

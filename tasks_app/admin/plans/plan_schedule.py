@@ -1,4 +1,7 @@
-"""The schedule of a plan on the admin site: its form fields, its description and the preview of its next times."""
+"""The schedule of a plan on the admin site: its form fields, its description and the preview of its next times.
+
+A plan submits a task on a schedule, which is either a cron expression or a fixed interval.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -135,7 +138,7 @@ def preview(typed: Any, plan: Plan | None = None) -> dict[str, Any]:
         return {"schedule_errors": [message for name in filled_in for message in form.errors[name]]}
     data = form.cleaned_data
     schedule: Schedule = Cron(data["cron"], data["timezone"]) if data["kind"] == CRON else Interval(data["interval_ms"])
-    now_us = anchor = database_now_us()  # An interval's times are counted from `anchor`.
+    now_us = anchor = database_now_us()  # An interval's times are counted from `anchor`. Cron ignores it.
     if plan is not None and _interval_of(plan) == data["interval_ms"]:
         anchor = from_datetime(plan.activated_at)  # An unchanged interval keeps its times.
     times = next_fire_times(schedule, after=now_us, anchor=anchor, count=limits.NEXT_FIRE_TIMES_SHOWN)

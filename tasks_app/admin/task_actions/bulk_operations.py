@@ -93,6 +93,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
     def complete(self, rows: list[Any]) -> None:
         """Sets the `progress` of each operation, which is the total of its parts."""
         for operation in rows:
+            # A first part that is not full has no others, which saves the query for them.
             has_one_part = operation.selected < bulk.PART_MAX
             operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)
 
@@ -103,8 +104,8 @@ class BulkOperationAdmin(OrbitModelAdmin):
         users who have signed in through the Django admin site of one of those applications.
         """
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
-        # `form_key` identifies the form that stored the operation. If there are several parts, it ends in the part's
-        # number.
+        # `form_key` identifies the form that stored the operation. If there are several parts, each one's key ends in
+        # a separator and its number. So a first part has either no separator or the first number.
         is_first_part = ~Q(form_key__contains=bulk.PART_SEPARATOR) | Q(form_key__endswith=bulk.FIRST_PART_SUFFIX)
         rows = rows.filter(is_first_part).defer("selection", "results")
         own_applications = application_ids(request)  # None if the operator is not restricted
@@ -189,6 +190,7 @@ def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, An
     """Returns the context for one page of the results of single tasks, optionally only the skipped ones."""
     only_refused = request.GET.get("show") == "skipped" and progress.refused > 0
     total = progress.refused if only_refused else progress.selected
+    # The paginator only does the arithmetic, so it gets a range of the right length.
     page = Paginator(range(total), RESULTS_PER_PAGE).get_page(request.GET.get("page"))
     offset = page.start_index() - 1
     results = bulk.results_of(progress, only_refused=only_refused, offset=offset, limit=RESULTS_PER_PAGE)

@@ -227,13 +227,14 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
         """Returns the listed tasks that the action applies to.
 
-        Each branch filters by namespace or queue, so that the query can use an index that begins with that column.
+        Each case filters by namespace or queue, so that the query can use an index that begins with that column.
         """
         states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
         # `candidates` is set if the list is filtered by a tag that many tasks have. Often only a few of those tasks are
         # in `states`. `in_states` then names their IDs, which makes the query faster without changing its result.
         in_states = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
         listed_tasks = listing.queryset.filter(in_states).order_by()
+        # If the list shows the dead letters, a replay uses their index too, as a dismissal always does.
         replays_dead_letters = verb is BulkVerb.REPLAY and bool(request.GET.get("attention"))
         if verb is BulkVerb.DISMISS or replays_dead_letters:
             # "DEAD" marks the dead letters: failed tasks that were neither replayed nor dismissed.
@@ -255,6 +256,8 @@ class BulkSelectionPages(OrbitModelAdmin):
         It excludes those that were submitted, or that ran, finished or were dismissed, after the page was rendered.
         """
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
+        # A cancel covers the tasks that existed then, "Run now" those that have not changed since, and a replay or a
+        # dismissal those that had finished.
         column = {BulkVerb.CANCEL: "created_at", BulkVerb.RUN_NOW: "updated_at"}.get(verb, "finished_at")
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
         if verb is BulkVerb.REPLAY:
@@ -277,8 +280,9 @@ class BulkSelectionPages(OrbitModelAdmin):
             if len(revisions) == bulk.SELECTED_MAX:
                 last_id, _revision = revisions[-1]
                 left_out = tasks.filter(task_id__gt=last_id).count()
-        # A cancel also applies to matching calls that are still in outboxes, under two conditions. This request has the
-        # filters that the operator reviewed, and every filter can be checked when a task arrives (`covers_outboxes`).
+        # A cancel also applies to matching calls that are still in outboxes, if two conditions are met:
+        # - This request has the filters that the operator reviewed, which are in one of the selection's two fields.
+        # - Every filter can be checked when a task arrives (`covers_outboxes`).
         has_reviewed_filters = request.GET.urlencode() in (selection.query, selection.listed_by)
         if form.verb is BulkVerb.CANCEL and has_reviewed_filters and covers_outboxes(request):
             return _store_cancel_by_filter(request, selection, form, dict(revisions), left_out)
@@ -421,7 +425,8 @@ def _without_risks(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any,
         groups[tuple(group)] += tasks
         if steps == Steps.OPEN:  # A step has begun and not ended.
             interrupted += tasks
-        # Values below RECORDED mean that the task has no completed steps, so a replay repeats all of its work.
+        # `steps` goes from NONE through SIGNALS and RECORDED to OPEN. Below RECORDED, the task has no completed steps,
+        # so a replay repeats all of its work.
         elif attempts and retry_mode != RetryMode.SAFE and steps < Steps.RECORDED:
             unsafe += tasks
     return groups, interrupted, unsafe
@@ -446,9 +451,10 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
-    """Counts the unfinished children of these tasks that are not among them. A flow's parts are always canceled.
+    """Counts the unfinished children of these tasks that are not among them. These keep running by default.
 
-    A *flow* is the task that stands for a chain, a group or a chord.
+    The children of a *flow* are not counted, because they are always canceled with it. A flow is the task that stands
+    for a chain, a group or a chord.
     """
     flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
     is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))

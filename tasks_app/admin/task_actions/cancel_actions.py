@@ -93,6 +93,7 @@ class CancelForm(ReasonForm):
             )
         else:
             self.caution = sentences(_unknown_note(descendants))
+        # There is nothing to ask if the children are canceled anyway, or if there are none and no more can appear.
         if is_flow or not (_may_have_children(descendants) or _is_submitting_children(self.target)):
             del self.fields["children"]
 
@@ -128,7 +129,7 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 def _can_cancel_only_children(task: Task) -> bool:
     """Returns whether the task itself can no longer be canceled, but may have descendants that can."""
-    if not task.attempts or _is_cancelable(task):
+    if not task.attempts or _is_cancelable(task):  # A task that never ran has no children.
         return False
     descendants = count_unfinished(task.pk)
     # A task that succeeded has usually waited for its children, so an incomplete count is no reason to offer this.

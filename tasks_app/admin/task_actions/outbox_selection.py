@@ -51,7 +51,7 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
     text_filters = {name: request.GET.get(name, "").strip() or None for name in values_by_filter}
     # `start` and `end` are times in microseconds. Each is None if its filter is empty or invalid.
     start, end = (parse_time(text_filters.pop(name, None) or "") for name in ("created_from", "created_before"))
-    if periods is not None:
+    if periods is not None:  # A task may be in any of the chosen periods, so the longest one sets the start.
         longest_seconds = max(CREATED_WITHIN_SECONDS[period] for period in periods)
         start = max(start or 0, before - longest_seconds * US_PER_SECOND)
     criteria = Criteria(

@@ -66,7 +66,8 @@ def _side_effect_warning(task: Task) -> str | None:
     if step := open_step(task):
         warning = _("The step “%(step)s” was interrupted and may have taken effect. The new task runs it again.")
         return warning % {"step": step}
-    # Values below RECORDED mean that the task has no completed steps, so the new task repeats all of its work.
+    # `steps` goes from NONE through SIGNALS and RECORDED to OPEN. Below RECORDED, the task has no completed steps, so
+    # the new task repeats all of its work.
     if task.attempts and task.retry_mode != RetryMode.SAFE and task.steps < Steps.RECORDED:
         return str(_("This task is not marked as safe to retry. Check that its last attempt left no side effects."))
     return None
@@ -102,6 +103,7 @@ class ReplayForm(ReasonForm):
         priority_help = _("Leave empty to keep the priority %(priority)s.")
         self.fields["priority"].help_text = priority_help % {"priority": self.target.priority}
         records = Records(self.target.pk)
+        # `checked` is the checkbox that confirms starting over. It is needed only if that would repeat risky work.
         if repeated := _repeated_by_starting_over(records):
             self.fields["checked"].help_text = repeated
         else:
@@ -127,6 +129,7 @@ class ReplayForm(ReasonForm):
         return [*choices, (StepChoice.START_OVER.value, _("Start over. Discard all steps and signals."))]
 
     def steps_help(self, records: Records) -> str:
+        """Returns the help text of the field `steps`."""
         return sentences(
             _("If a signal was wrong or late, use “Correct signal” instead.") if records.signals() else None
         )

@@ -87,6 +87,7 @@ class ResolveManyForm(forms.Form):
             self.fields["automatic"].required = not selection.waiting
         else:
             del self.fields["automatic"]
+        # Marking a task with an open step as succeeded would skip its remaining steps, so Orbit refuses that.
         if all(group.open_step for group in self.groups):
             self.fields["decision"] = fields.Radios(
                 label=_("Outcome"),
@@ -139,6 +140,7 @@ def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyFor
     """Selects the listed UNKNOWN tasks and returns their form. If not all fit, those that need an operator go first."""
     unknown = listing.queryset.filter(namespace_id__in=namespace_ids(request), attention="UNKNOWN")
     revisions = unknown.order_by("task_id").values_list("task_id", "revision")
+    # Orbit first asks workers what happened. A task waits for an operator only if no such inquiry is under way.
     is_waiting = needs_person(database_now_us())
     waiting = dict(revisions.filter(is_waiting)[:FORM_TASKS_MAX])
     automatic = dict(revisions.exclude(is_waiting)[: FORM_TASKS_MAX - len(waiting)])

@@ -111,7 +111,8 @@ def lacks_celery_message(handler_version: str | None, payload: str | None) -> bo
     """
     if handler_version != celery_calls.VERSION:
         return False
-    match json.loads(payload or "null", parse_int=float):  # Python limits the digits of an integer.
+    # Integers are read as floats, because Python refuses to parse an integer with very many digits.
+    match json.loads(payload or "null", parse_int=float):
         case {"celery": {"reference": str(reference)}}:
             return not (len(reference) == _CELERY_REFERENCE_LENGTH and reference.isalnum())
     return True
@@ -135,6 +136,7 @@ def seen_state(task: Task) -> str:
     The last number is the revision. An action is refused if this text has changed since the form was rendered.
     """
     # Correcting a step's result does not change the revision, so the text also counts the corrections.
+    # Only a failed task can be corrected, and only if it has recorded steps, which the values from RECORDED up mean.
     is_correctable = task.state == TaskState.FAILED and task.steps >= Steps.RECORDED
     corrections = count_corrections(task.task_id) if is_correctable else 0
     corrected = f" · corrected {corrections}" if corrections else ""
@@ -193,6 +195,6 @@ def new_handler_warning(namespace_id: str, task: SubmitRequest) -> str | None:
         "registers it."
     ) % {"handler": task.handler, "version": task.handler_version}
     similar = get_close_matches(task.handler, set(known.values_list("handler", flat=True)), n=1)
-    if not similar or similar == [task.handler]:
+    if not similar or similar == [task.handler]:  # If the name itself is known, only the version is new.
         return warning
     return sentences(warning, _("Did you mean “%(handler)s”?") % {"handler": similar[0]})

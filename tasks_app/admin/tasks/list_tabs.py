@@ -1,4 +1,8 @@
-"""Builds the tabs of the task list, and counts their tasks."""
+"""Builds the tabs of the task list, and counts their tasks.
+
+Each tab is a link that sets one of the list's filters: `state__exact`, `attention` (dead letters or unknown outcomes)
+or `question` (other conditions, such as waiting for a retry).
+"""
 
 from collections.abc import Sequence, Set
 from typing import Any, Final, NamedTuple
@@ -18,7 +22,7 @@ from tasks_app.states import LEASED, TaskState
 
 _NAMESPACE_FILTER: Final = "namespace__namespace_id__exact"
 _QUEUE_FILTER: Final = "queue__queue_id__exact"
-# URL parameter -> lookup on queues
+# The filters by a task's namespace or queue, as URL parameter -> lookup on queues.
 _OWNER_FILTERS: Final = {_NAMESPACE_FILTER: "namespace_id__in", _QUEUE_FILTER: "queue_id__in"}
 _TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
 # Each tab's label, and the URL parameters of the filters that it sets.
@@ -47,6 +51,7 @@ def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
     """Returns the tabs. Each tab's link replaces the current tab's URL parameters, and keeps all other filters."""
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
     # In `get_query_string`, the value None removes a parameter.
+    # The filter for one incident selects only UNKNOWN tasks, so it is removed too.
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
     other_filters = change_list.get_filters_params().keys() - cleared.keys()
     totals = _totals(request, change_list.query, other_filters)
@@ -106,16 +111,16 @@ def _listed_queues(request: HttpRequest) -> dict[str, str]:
 
 def _count(params: dict[str, str], queues: dict[str, str]) -> int:
     """Counts the tasks of the tab with these URL parameters, up to one more than `COUNTED_MAX`."""
-    index, column, entries = "task_in_state", "state", Q(queue_id__in=list(queues))
+    index, column, condition = "task_in_state", "state", Q(queue_id__in=list(queues))
     match params:
         case {"question": "retrying"}:
             return queue_waits.count_retrying(list(queues))
         case {"question": "held"}:
-            entries &= Q(state__in=sorted(LEASED))
+            condition &= Q(state__in=sorted(LEASED))
         case {"attention": "DEAD"}:
             index, column = "task_needing_attention", "attention"
-            entries = Q(namespace_id__in=set(queues.values()), attention="DEAD")
+            condition = Q(namespace_id__in=set(queues.values()), attention="DEAD")
         case {"state__exact": state} | {"attention": state}:  # The remaining `attention`, UNKNOWN, is also a state.
-            entries &= Q(state=state)
-    tasks = using_index(Task.objects.filter(entries), index).order_by()
+            condition &= Q(state=state)
+    tasks = using_index(Task.objects.filter(condition), index).order_by()
     return tasks.values(column)[: queue_waits.COUNTED_MAX + 1].count()  # The index has this column, so no row is read.

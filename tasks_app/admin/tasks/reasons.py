@@ -6,7 +6,7 @@ once with `phrases`, which works out the reasons of SCHEDULED tasks here, in one
 A task is SCHEDULED for one of these reasons:
 
 - It is behind an earlier task of its sequence.
-- It waits for a retry, in the lane BACK_OFF.
+- It waits for a retry. Its column `lane` is then BACK_OFF.
 - It has snoozed, which uses the same lane.
 - It is delayed.
 - It is *suspended*: its own code waits for a signal, child tasks or the end of a sleep.
@@ -67,7 +67,7 @@ def sentence(waiting: Waiting) -> str:
 
 
 def phrases(tasks: Sequence[Task]) -> dict[str, str]:
-    """Maps the ID of each task that waits for more than its turn to a short phrase that says what it waits for."""
+    """Maps the ID of each SCHEDULED task, and of each READY one that cannot start, to a short phrase that says why."""
     return waiting_for(tasks) | held_back_by(tasks)
 
 
@@ -79,6 +79,7 @@ def held_back_by(tasks: Sequence[Task]) -> dict[str, str]:
 def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
     """Maps the ID of each SCHEDULED task to a short phrase that says what it waits for. Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED]
+    # A snooze and a retry have the same lane, so only the attempt that wrote the `Wait` row tells them apart.
     snooze = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempt"), snoozed_until__isnull=False)
     waits = Wait.objects.annotate(is_snooze=Exists(snooze)).in_bulk([task.pk for task in scheduled if task.attempts])
     snoozed = {(wait.pk, wait.attempt) for wait in waits.values() if wait.is_snooze}

@@ -77,16 +77,16 @@ def _queue_ids(request: HttpRequest) -> list[str]:
 
 
 def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
-    """Returns `scope`, a condition on the first columns of `index`, and makes the list scan only those entries."""
+    """Returns `scope`, a condition on the first columns of `index`, and makes the list scan only that part of it."""
     mark_indexed(request)
     scan_of(request).narrowed = Scanned(Task.objects.all(), index, scope)
     return scope
 
 
 def _has_many_entries(index: str, scope: Q) -> bool:
-    """Returns whether so many entries of the index meet `scope` that sorting them by ID for each page is too slow."""
-    entries = using_index(Task.objects.filter(scope), index).order_by()
-    return entries[: search.INLINE_MAX + 1].count() > search.INLINE_MAX
+    """Returns whether so many tasks in the index meet `scope` that sorting them by ID for each page is too slow."""
+    tasks = using_index(Task.objects.filter(scope), index).order_by()
+    return tasks[: search.INLINE_MAX + 1].count() > search.INLINE_MAX
 
 
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
@@ -146,9 +146,10 @@ def _retrying(request: HttpRequest) -> Q:
     Every kind of retry waits in the lane BACK_OFF. Delayed tasks and waiting workflows do not.
     """
     retrying = Q(state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
-    entries = Q(retrying, queue_id__in=_queue_ids(request))
-    tasks = using_index(Task.objects.filter(entries), "task_to_claim")
-    # Without this order, PostgreSQL may choose `task_in_state`, in which it would also read every delayed task.
+    in_queues = Q(retrying, queue_id__in=_queue_ids(request))
+    tasks = using_index(Task.objects.filter(in_queues), "task_to_claim")
+    # The order is that of the index `task_to_claim`, and serves only to make the database use that index.
+    # Otherwise PostgreSQL may choose `task_in_state`, in which it would also read every delayed task.
     in_order = tasks.order_by("queue_id", "handler_id", "tier", "dispatch_at").values_list("pk", flat=True)
     # The list is sorted by ID, so the database may walk the primary key and read every task. To prevent that, the
     # condition names the IDs if there are few, and otherwise their range.
@@ -157,12 +158,13 @@ def _retrying(request: HttpRequest) -> Q:
         mark_indexed(request)
         return Q(retrying, pk__in=task_ids)
     if id_range := search.span_of(tasks):  # None if there are too many tasks to find the lowest and highest ID
-        return _in_index(request, "task_to_claim", entries) & within_keys(request, Q(pk__range=id_range))
+        return _in_index(request, "task_to_claim", in_queues) & within_keys(request, Q(pk__range=id_range))
     return retrying  # There are too many to sort, so the list scans.
 
 
 def _overdue(request: HttpRequest) -> Q:
     """Returns the condition for tasks that a sweep should have changed, at `wake_at`, over `LATE_SECONDS` ago."""
+    # The index begins with the application, so the query names all of them for an operator who is not restricted.
     applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
     overdue = Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
     return _in_index(request, "task_to_wake", overdue)
@@ -221,6 +223,7 @@ class FairnessKeyFilter(NameFilter):
     def condition(self, request: HttpRequest, name: str) -> Q:
         if not key_links.is_valid(name):
             return reject(request, key_links.invalid_key_message())  # shows the error, and matches nothing
+        # The state comes before the key in the index, so the query names the filtered states, or else all of them.
         states = [state for state in TaskState if state in request.GET.getlist(StateFilter.parameter_name)]
         of_key = Q(queue_id__in=_queue_ids(request), state__in=states or list(TaskState), fairness_key=name)
         if not _has_many_entries(_KEY_INDEX, of_key):
@@ -291,6 +294,7 @@ class CreatedBeforeFilter(_TimeFilter):
     parameter_name = "created_before"
 
     def bound(self, request: HttpRequest, at_us: int) -> Q:
+        # The range of IDs only limits the scan, and so may be a little too wide. `created_at` decides exactly.
         return within_keys(request, Q(pk__lt=id_floor(at_us + _ID_LEAD_US))) & Q(created_at__lt=at_us)
 
 

@@ -264,7 +264,11 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
 
 
 def _possible_states(request: HttpRequest) -> set[str]:
-    """Returns the states that the filters allow."""
+    """Returns the states that the filters allow. The first filter that implies certain states decides.
+
+    `attention` selects dead letters or unknown outcomes, and `incident` a group of unknown outcomes. `question` is the
+    parameter of `SituationFilter`, where "late" means ready for a long time, and "overdue" that a sweep is late.
+    """
     params = request.GET
     if params.get("attention"):
         return {TaskState.FAILED if params["attention"] == "DEAD" else TaskState.UNKNOWN}
@@ -304,6 +308,7 @@ def _is_exempt(task: Any, action: str) -> bool:
     if action == "run-now":
         # A task that is "behind" waits for an earlier task of its sequence.
         return bool(task.is_suspended) or is_placeholder(task) or is_behind(task)
+    # A task is not replayed twice, or dismissed after a replay. A superseded one was replaced by a later call.
     return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))
 
 

@@ -122,7 +122,7 @@ class TaskPage(OrbitModelAdmin):
         blocker_ids = _blocker_ids(why)
         key = idempotency_keys([target.task_id]).get(target.task_id)
         # An attempt can keep running after Orbit has given it up. `reporting_workers` then names its worker. To save a
-        # query, the page asks only if the task has lost a lease or is in a sequence.
+        # query, the page asks only if the task has lost a lease or is in a sequence, whose next task waits for it.
         may_still_run = target.losses or target.sequence_key is not None
         return {
             "has_own_header": True,
@@ -137,6 +137,7 @@ class TaskPage(OrbitModelAdmin):
             "elapsed": elapsed_text((target.finished_at or now) - target.created_at),
             "why": None if why is None else _wait_notice(target, why),
             "holds": [] if why is None else _other_holds(target, why),
+            # The URL of the list of tasks with the same fairness key.
             "key_tasks": target.fairness_key and key_links.tasks(target.queue_id, target.fairness_key),
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
@@ -145,7 +146,7 @@ class TaskPage(OrbitModelAdmin):
             "still_running_on": may_still_run and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,
-            "left_open": open_step(target) if has_ended else None,
+            "left_open": open_step(target) if has_ended else None,  # A replay would run this step again.
             "children": children,
             "cancellation": cancellation(target, children),
             "timeline": Timeline(target, children, now=now, may_read=may_read, page=_LAST_PAGE),
@@ -322,7 +323,7 @@ def _error(text: str | None) -> dict[str, Any]:
 
     Orbit sometimes stores an error of its own, with the worker's error as its `cause`. The traceback is then in there.
     """
-    error = json.loads(text or "{}", parse_int=str)
+    error = json.loads(text or "{}", parse_int=str)  # Python refuses to parse an integer with very many digits.
     cause = _object(error.get("cause"))
     traceback = _object((cause or error).get("details")).get("traceback")
     return {

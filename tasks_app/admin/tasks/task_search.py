@@ -7,7 +7,7 @@ can also choose a mode in the URL.
 A `Match` has the condition for the matching tasks. The table can be very large, so the list *scans*: each page checks
 that condition on a limited number of tasks, in the order of their IDs. A scan could need many pages to reach an old
 task. So a mode first looks in an index where it can, and if it finds few tasks, its condition names their IDs. If it
-finds many, it gives the `Match` a hint that shortens the scan.
+finds many, its `Match` says how to shorten the scan, for example with a range of IDs.
 """
 
 import re
@@ -122,7 +122,7 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
         joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
         conditions += [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
     of_fairness_key = tasks_with_fairness_key(request, term)
-    # `few_values` returns None if there are too many rows.
+    # `few_values` returns None if there are too many rows, and an empty list if there are none.
     fairness_key_ids = few_values(of_fairness_key, "pk")
     tagged_ids = few_values(tag_entries(namespaces, term), "task_id")
     conditions += [Q(pk__in=task_ids) for task_ids in (fairness_key_ids, tagged_ids) if task_ids]
@@ -154,6 +154,7 @@ def _with_large_tag(tagged: TaggedTasks, by_key: Match | None) -> Match:
     either = tagged.condition | by_key.condition
     if not by_key.is_indexed:  # The term is also a key of very many tasks, so the list scans.
         return Match(either)
+    # The list reads only the candidates, so they must include the few tasks that `by_key` has found.
     tagged.other_ids = list(Task.objects.filter(by_key.condition).values_list("pk", flat=True))
     return Match(either, candidates=tagged)
 
@@ -202,7 +203,7 @@ def _by_argument_key_or_error(request: HttpRequest, rows: QuerySet[Task], term: 
     def in_range(lowest: str | None, highest: str | None) -> Q:
         return in_content | keys_in_range(lowest, highest)
 
-    return Match(in_range(None, None), in_range=in_range)
+    return Match(in_range(None, None), in_range=in_range)  # Without bounds, `in_range` gives the whole condition.
 
 
 def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
@@ -233,7 +234,7 @@ def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> 
     if task_ids is not None:
         return Match(Q(pk__in=task_ids), is_indexed=True) if task_ids else None
 
-    if scan_of(request).is_indexed:
+    if scan_of(request).is_indexed:  # An index answers the filters, so their tasks are cheap to list.
         filtered_ids = list(rows.order_by().values_list("pk", flat=True)[: CANDIDATES_MAX + 1])
         if len(filtered_ids) <= CANDIDATES_MAX:
             keys = idempotency_keys(filtered_ids)

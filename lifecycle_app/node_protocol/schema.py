@@ -215,7 +215,7 @@ def _receive(name: str) -> Schema:
 
 
 def _message(name: str, frame_type: FrameType, summary: str) -> Schema:
-    described: Schema = {
+    message: Schema = {
         "name": name,
         "title": f"frame type {frame_type.value}",
         "summary": summary,
@@ -223,5 +223,5 @@ def _message(name: str, frame_type: FrameType, summary: str) -> Schema:
         "payload": ref(name),
     }
     if name in ("report", "report_ack"):
-        described["correlationId"] = {"$ref": "#/components/correlationIds/report_id"}
-    return described
+        message["correlationId"] = {"$ref": "#/components/correlationIds/report_id"}
+    return message

@@ -108,8 +108,10 @@ class HttpUpstream:
         if answer.status == 404 and answer.fault is None:
             return LookupResult(False, evidence_of(request, answer))
         document = _document_about(gid, "lookup", request, answer)
-        named = document.members().get("operation_id")
-        operation_id = named.text if named is not None and named.kind == "string" and is_id(named.text) else None
+        id_member = document.members().get("operation_id")
+        operation_id = (
+            id_member.text if id_member is not None and id_member.kind == "string" and is_id(id_member.text) else None
+        )
         return LookupResult(True, evidence_of(request, answer), operation_id)
 
     def _call(self, request: str, content: bytes | None = None) -> CallResult:
@@ -172,8 +174,8 @@ def _document_about(gid: int, step: str, request: str, answer: CallResult) -> Js
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
         raise _failed(step, _why_no_document(answer), evidence_of(request, answer))
-    named = document.members().get("gid")
-    if named is not None and named.kind != "null" and named.raw not in (str(gid), f'"{gid}"'):
+    gid_member = document.members().get("gid")
+    if gid_member is not None and gid_member.kind != "null" and gid_member.raw not in (str(gid), f'"{gid}"'):
         # A response for another gid, perhaps from a cache, must not lead to a side effect.
         raise _failed(step, "the upstream's response is for a different gid", evidence_of(request, answer))
     return document

@@ -390,9 +390,12 @@ def _less(name: str, than: str) -> Relation:
 
 def _required(name: str, by: str) -> Relation:
     """The rule that the setting `name` is set whenever the setting `by` is."""
-    needed, given = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[by].attribute)
+    required_value, trigger_value = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[by].attribute)
     return Relation(
-        name, f"a value, because {by} is set", lambda c: bool(needed(c) or not given(c)), lambda c: "nothing"
+        name,
+        f"a value, because {by} is set",
+        lambda c: bool(required_value(c) or not trigger_value(c)),
+        lambda c: "nothing",
     )
 
 
@@ -484,8 +487,8 @@ def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Co
     # These periods apply to succeeded tasks too, so their defaults must not be shorter than ORBIT_RETAIN_SUCCEEDED.
     for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):
         defaults[period] = max(defaults[period], given.get("retain_succeeded_days", 0))
-    known = {**defaults, **given, **overrides}
-    address, debug = known["http_addr"], known["debug"]
+    before_derived = {**defaults, **given, **overrides}
+    address, debug = before_derived["http_addr"], before_derived["debug"]
     derived = {
         "database_url": parse_database_url(DEFAULT_DATABASE_URL) if debug else None,
         "secret_key": DEBUG_SECRET_KEY if debug else None,
@@ -493,11 +496,11 @@ def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Co
         "node_id": default_node_id(address),
         "log_format": "console" if debug else "json",
         "retain_submission_audit_days": given.get(
-            "retain_audit_days", min(known["retain_tasks_days"], known["retain_audit_days"])
+            "retain_audit_days", min(before_derived["retain_tasks_days"], before_derived["retain_audit_days"])
         ),
     }
     # Later entries win. `given` and `overrides` are repeated so that they also take precedence over `derived`.
-    return Configuration(**{**known, **derived, **given, **overrides}, given=given)
+    return Configuration(**{**before_derived, **derived, **given, **overrides}, given=given)
 
 
 def _require_mandatory_settings(configuration: Configuration) -> None:

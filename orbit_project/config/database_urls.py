@@ -75,8 +75,10 @@ class DatabaseUrl:
             return f"sqlite:///{self.name}"
         login = quote(self.user, safe="") + (":***" if self.password else "")
         host_port = host_and_port(self.host, self.port)
-        shown = {key: "***" if key == "sslpassword" else quote(value, safe="/") for key, value in self.options}
-        query = "&".join(f"{key}={value}" for key, value in shown.items())
+        printable_options = {
+            key: "***" if key == "sslpassword" else quote(value, safe="/") for key, value in self.options
+        }
+        query = "&".join(f"{key}={value}" for key, value in printable_options.items())
         return f"{self.engine}://{login}@{host_port}/{quote(self.name, safe='')}" + (f"?{query}" if query else "")
 
     def __repr__(self) -> str:

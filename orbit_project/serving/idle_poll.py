@@ -62,12 +62,12 @@ def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = T
     The loop "resource keys" also rechecks sequences. Their table is read only `with_sequences`.
     """
     with reading() as tx:
-        asked = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
+        queries = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
         if recheck_expected.is_set():
-            asked.append(("resource keys", "SELECT 0"))  # A time of 0 means that there is work now.
+            queries.append(("resource keys", "SELECT 0"))  # A time of 0 means that there is work now.
         elif with_sequences:
-            asked.append(("resource keys", _earliest("orbit_sequence", "recheck_at")))
-        names, selects = zip(*asked, strict=True)
+            queries.append(("resource keys", _earliest("orbit_sequence", "recheck_at")))
+        names, selects = zip(*queries, strict=True)
         ((now_us, *times),) = tx.rows(f"SELECT {tx.now_sql}, " + ", ".join(f"({select})" for select in selects))
     due = {name for name, due_at in zip(names, times, strict=True) if due_at is not None and due_at <= now_us}
     return set(names) - due

@@ -85,12 +85,12 @@ class LoopsPart:
 
 def parse_roles(text: str) -> tuple[str, ...]:
     """`api,workers` as a tuple in the usual order. Raises ValueError for an unknown or missing role."""
-    wanted = {part.strip() for part in text.split(",")} - {""}
-    if unknown := wanted - set(ROLES):
+    names = {part.strip() for part in text.split(",")} - {""}
+    if unknown := names - set(ROLES):
         raise ValueError(f"unknown role {min(unknown)}; the roles are {', '.join(ROLES)}")
-    if not wanted:
+    if not names:
         raise ValueError(f"at least one role is needed: {', '.join(ROLES)}")
-    return tuple(role for role in ROLES if role in wanted)
+    return tuple(role for role in ROLES if role in names)
 
 
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:

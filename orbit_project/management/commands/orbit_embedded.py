@@ -198,10 +198,10 @@ def _obstacles(setup: dict[str, Any], *, is_copy: bool) -> list[str]:
     tenant = setup["tenant"]
     outbox = None if is_copy else _outbox(setup)  # Confirming a copy makes it forget the outboxes of the original.
     with as_command_errors():
-        found = objections_to_project(
+        objections = objections_to_project(
             tenant["application"], tenant["namespace"], tenant["policy"], tenant["tokens"], outbox
         )
-        return [*found, UNFINISHED_RECOVERY] if is_recovering() else found
+        return [*objections, UNFINISHED_RECOVERY] if is_recovering() else objections
 
 
 def _outbox(setup: dict[str, Any]) -> ProjectOutbox | None:

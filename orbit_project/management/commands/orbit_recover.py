@@ -206,14 +206,14 @@ def _objections_to_stop(stopped_at: int | None, last: Attempt | None) -> Iterato
 def _entries(name: str, exported: Iterable[ExportedEntry]) -> Iterator[Entry]:
     """Yields the exported entries of the outbox of `application/namespace`, validated for the recovery."""
     application, _, namespace = name.partition("/")
-    found = Namespace.objects.filter(application__name=application, name=namespace).first()
-    if found is None:
+    namespace_row = Namespace.objects.filter(application__name=application, name=namespace).first()
+    if namespace_row is None:
         raise CommandError(f"there is no namespace {name} for the outbox; create it first", returncode=2)
     try:
         for key, request, task_id, enqueued_at, from_acceptance in exported:
             if task_id and not ids.is_id(task_id):
                 raise ValueError(f"the task_id of {key!r} must be 32 hex digits")
-            yield Entry(found.namespace_id, key, request, task_id, parse_rfc3339(enqueued_at), from_acceptance)
+            yield Entry(namespace_row.namespace_id, key, request, task_id, parse_rfc3339(enqueued_at), from_acceptance)
     except (OSError, ValueError, DatabaseError) as error:
         raise CommandError(f"the outbox of {name} cannot be read: {error}", returncode=2) from error
 

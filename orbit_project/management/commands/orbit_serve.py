@@ -151,8 +151,10 @@ def run_node(
 def bind(address: Address, family: socket.AddressFamily = socket.AF_UNSPEC) -> socket.socket:
     """Returns a socket that is bound but not yet listening. Port 0 picks a free port."""
     try:
-        found = socket.getaddrinfo(address.host, address.port, family, socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        family, kind, protocol, _, resolved = found[0]
+        address_infos = socket.getaddrinfo(
+            address.host, address.port, family, socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+        family, kind, protocol, _, resolved = address_infos[0]
         listener = socket.socket(family, kind, protocol)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(resolved)

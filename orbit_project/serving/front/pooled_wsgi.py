@@ -72,13 +72,13 @@ def _call_application(
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
     environ[long_polling.ENVIRON_WAIT] = wait
-    started: list[Any] = []  # `start_response` stores the status and the headers here.
+    status_and_headers: list[Any] = []  # `start_response` stores the status and the headers here.
 
     def start_response(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
-        started[:] = [status, headers]
+        status_and_headers[:] = [status, headers]
 
     with closing(application(environ, start_response)) as chunks:
-        status, headers = started
+        status, headers = status_and_headers
         code, _, reason = status.partition(" ")
         yield Response(int(code), reason, list(headers)), chunks
 

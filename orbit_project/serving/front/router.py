@@ -129,9 +129,9 @@ class HttpFront:
             return
         exchange.set_caller(key)
         is_tenant = key != exchange.head.caller.address  # With a valid token, the key is an application's ID.
-        admitted = partial(self._guarded, exchange, key, work)
+        guarded_work = partial(self._guarded, exchange, key, work)
         try:
-            cancel = self.throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
+            cancel = self.throttle.admit(key, kind, guarded_work, is_tenant=is_tenant, body_bytes=len(exchange.body))
         except PoolSaturated:
             self._refuse_as_busy(exchange, key)
         else:

@@ -247,8 +247,8 @@ class Outbox:
         """
         pending = f"WHERE state = 'PENDING' {destination_filter}"
         if self._schema is Schema.KEYS:
-            keys = f"FROM {self.by_index(KEY_INDEX)} {pending}"
-            keys_differ = f"(SELECT MIN(fairness_hash) {keys}) < (SELECT MAX(fairness_hash) {keys})"
+            from_key_index = f"FROM {self.by_index(KEY_INDEX)} {pending}"
+            keys_differ = f"(SELECT MIN(fairness_hash) {from_key_index}) < (SELECT MAX(fairness_hash) {from_key_index})"
         else:
             keys_differ = "0"
         table = self._table_for(order)
@@ -304,22 +304,22 @@ class Outbox:
         cutoff = self.timestamp(seconds=-age.total_seconds())
         destination_filter = self._destination_filter
         # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
-        old = (
+        age_condition = (
             f"{destination_filter} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
         )
         table = self.by_index(DUE_INDEX)
-        sent = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
-        expired = [entry_id for (entry_id,) in sent]
+        sent_rows = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {age_condition}", cutoff, cutoff)
+        ids_to_delete = [entry_id for (entry_id,) in sent_rows]
         if self._schema is Schema.KEYS:
             # A superseded entry is one that a newer entry of its debounce group replaced before it was sent. These go
             # first, because `Pruner` stops calling this method once no old sent entry is left.
             superseded = self._superseded.expired(table, _MAIN_DESTINATION, datetime.now(UTC) - age, PRUNE_ENTRIES)
-            expired = [*superseded, *expired][:PRUNE_ENTRIES]
-        if expired:
-            self.delete(expired)
+            ids_to_delete = [*superseded, *ids_to_delete][:PRUNE_ENTRIES]
+        if ids_to_delete:
+            self.delete(ids_to_delete)
         if self._schema >= Schema.COMMANDS:
             prune_refused(self, _MAIN_DESTINATION, cutoff)
-        return len(expired) == PRUNE_ENTRIES
+        return len(ids_to_delete) == PRUNE_ENTRIES
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
         """Return a page of the entries that were sent more than `age` ago, for the `Pruner`."""
@@ -424,10 +424,10 @@ class Outbox:
     def _principal(self) -> Principal:
         """Return the principal as which the relay acts: an operator of the outbox's namespace."""
         application, _, namespace = self._config.namespace.partition("/")
-        found = Namespace.objects.filter(application__name=application, name=namespace).first()
-        if found is None:
+        namespace_row = Namespace.objects.filter(application__name=application, name=namespace).first()
+        if namespace_row is None:
             raise NotFound(f"ORBIT_OUTBOXES: there is no namespace {self._config.namespace}")
-        return operator_of(found.namespace_id)
+        return operator_of(namespace_row.namespace_id)
 
     def _changes(self, entry_id: int, attempts: int, outcome: Outcome) -> Changes:
         """Count the outcome in the metrics, and return the values that record it in the entry."""

@@ -30,12 +30,12 @@ class Receiver:
         Otherwise, if the process then exited, the supervisor would hand a partly read request to another process.
         """
         try:
-            read, descriptors, _, _ = socket.recv_fds(self.channel, len(_CONNECTION), 1)
+            data, descriptors, _, _ = socket.recv_fds(self.channel, len(_CONNECTION), 1)
         except BlockingIOError:
             return None
         except ConnectionError:
-            read, descriptors = b"", []
-        if not read:
+            data, descriptors = b"", []
+        if not data:
             raise EOFError
         self._unreported += 1
         self.report(held + 1)
@@ -77,18 +77,18 @@ class Sender:
     def read_reports(self) -> bool:
         """Reads the process's reports. Returns False if it has exited."""
         try:
-            read = self.channel.recv(_READ_BYTES)
+            data = self.channel.recv(_READ_BYTES)
         except BlockingIOError:
             return True
         except ConnectionError:
             return False
-        for held, taken in _REPORT.iter_unpack(read):
+        for held, taken_count in _REPORT.iter_unpack(data):
             self.held = held
             self.is_ready = True
             self.checks_since_report = 0
-            for _ in range(taken):
+            for _ in range(taken_count):
                 self.untaken.popleft().close()
-        return bool(read)
+        return bool(data)
 
     def close(self) -> list[socket.socket]:
         """Closes the channel after the process has exited, and returns the connections that it did not take."""

@@ -170,15 +170,17 @@ class OrbitRequest(http.Request):
 
     def _head_of(self, response: Response) -> bytes:
         """Encodes the status line and the headers, with those that the server itself must set."""
-        own = {"Date": _http_date(int(time.time()))}  # These replace the response's headers of the same names.
+        server_headers = {
+            "Date": _http_date(int(time.time()))
+        }  # These replace the response's headers of the same names.
         if response.is_streamed:
-            own["Transfer-Encoding"] = "chunked"
+            server_headers["Transfer-Encoding"] = "chunked"
         elif response.status not in NO_BODY_STATUSES:
-            own["Content-Length"] = str(len(response.body) if response.file is None else response.size)
+            server_headers["Content-Length"] = str(len(response.body) if response.file is None else response.size)
         if not self.channel.persistent:
-            own["Connection"] = "close"
-        headers = [pair for pair in response.headers if pair[0].title() not in own]
-        return response.encode_head([*headers, *own.items()])
+            server_headers["Connection"] = "close"
+        headers = [pair for pair in response.headers if pair[0].title() not in server_headers]
+        return response.encode_head([*headers, *server_headers.items()])
 
     def send_more(self) -> None:
         """Write a spooled body until the client stops reading; the channel calls again when it resumes."""

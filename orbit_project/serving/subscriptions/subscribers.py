@@ -141,10 +141,10 @@ def _changed(waits: Sequence[Wait]) -> set[Key]:
 def _has_new_statuses(key: Key, waits: Sequence[Wait]) -> bool:
     """Whether an operation has a status that one of these waits has not seen, and that `changed` does not find."""
     kind, namespace_id = key
-    seen = min(wait.seen for wait in waits)
+    position = min(wait.seen for wait in waits)
     since = min(wait.document["since"] for wait in waits)
     # A new status has no position in the feed until a read gives it one. `changed` does not find such a status.
     if status_feed.has_unsequenced(namespace_id, since):
         return True
     # `changed` does find a status that has a position, but only for the kind "events".
-    return kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, seen)
+    return kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, position)

@@ -224,9 +224,9 @@ class App:
 
     def _check_names_are_free(self, task: AppTask[Any, Any]) -> None:
         """Raise ConfigError if a registered task of the same version has the task's name or one of its aliases."""
-        taken = {name for other in self.tasks.values() if other.version == task.version for name in other.names}
+        names_in_use = {name for other in self.tasks.values() if other.version == task.version for name in other.names}
         for name in task.names:
-            if name in taken:
+            if name in names_in_use:
                 as_alias = "" if name == task.name else f", so it cannot be in the aliases of {task.name!r}"
                 raise ConfigError(f"task {name!r} version {task.version!r} is already registered{as_alias}")
 
@@ -276,8 +276,8 @@ class App:
 
     def _ensure_queue(self, name: str) -> Queue:
         """Create the queue. If it exists and is in the configuration, apply the configured settings to it."""
-        client, wanted = self.client, self.config.queues.get(name, QueueConfig())
-        weight, priority = wanted.weight, wanted.default_priority
+        client, queue_config = self.client, self.config.queues.get(name, QueueConfig())
+        weight, priority = queue_config.weight, queue_config.default_priority
         try:
             # The default weight is not sent, because an AGED namespace has no weights.
             return client.create_queue(name, weight=None if weight == 1 else weight, default_priority=priority)

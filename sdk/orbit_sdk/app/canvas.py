@@ -324,7 +324,7 @@ def chord(header: Flow | Iterable[Signature | Flow], then: Signature | Flow) -> 
 
 
 def _flow(kind: str, parts: Iterable[Any], then: Signature | Flow | None = None) -> Flow:
-    found = tuple(parts)
-    if not all(isinstance(part, Signature | Flow) for part in (found if then is None else (*found, then))):
+    members = tuple(parts)
+    if not all(isinstance(part, Signature | Flow) for part in (members if then is None else (*members, then))):
         raise ConfigError(f"each part of a {kind} must be a signature (task.s(…)), a chain, a group or a chord")
-    return Flow(kind, found, then)
+    return Flow(kind, members, then)

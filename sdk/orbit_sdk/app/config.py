@@ -38,11 +38,11 @@ class QueueConfig:
 
     def __post_init__(self) -> None:
         """Synchronize `default_priority` and its alias `priority`. Raises ConfigError if they differ."""
-        given = self.priority if self.default_priority is None else self.default_priority
-        if self.priority is not None and self.priority != given:
+        priority = self.priority if self.default_priority is None else self.default_priority
+        if self.priority is not None and self.priority != priority:
             raise ConfigError("QueueConfig.priority is an alias of default_priority: set only one of them")
-        object.__setattr__(self, "default_priority", given)
-        object.__setattr__(self, "priority", given)
+        object.__setattr__(self, "default_priority", priority)
+        object.__setattr__(self, "priority", priority)
 
 
 @dataclass(frozen=True)

@@ -68,8 +68,8 @@ class SettledAppTasks:
         self._app = app
         # A checkpoint's task name includes a digest of the followed tasks. If another task gets `on_settled`, the old
         # checkpoints are no longer found. They would skip events of that task that nobody has handled.
-        followed = hashlib.sha256(repr(sorted(self._followers)).encode()).hexdigest()[:16]
-        self._checkpoint_handler = f"orbit.settled.{followed}"
+        digest = hashlib.sha256(repr(sorted(self._followers)).encode()).hexdigest()[:16]
+        self._checkpoint_handler = f"orbit.settled.{digest}"
         self._cursor: str | None = None
         self._unsaved_events = 0
         self._saves_first_position = False  # whether to save a checkpoint at once if there is none
@@ -197,10 +197,10 @@ def signature_warnings(app: App) -> Iterator[str]:
 
 def _follower_of(task: AppTask[Any, Any]) -> AppTask[Any, Any]:
     """Return the task that `on_settled` names. Of several versions with that name, the last registered one wins."""
-    wanted = task.options.on_settled
-    if isinstance(wanted, AppTask):
-        return wanted
+    task_or_name = task.options.on_settled
+    if isinstance(task_or_name, AppTask):
+        return task_or_name
     for candidate in reversed(task.app.tasks.values()):
-        if wanted in candidate.names:
+        if task_or_name in candidate.names:
             return candidate
-    raise ConfigError(f"task {task.name!r}: on_settled must be a task of this App or its name, not {wanted!r}")
+    raise ConfigError(f"task {task.name!r}: on_settled must be a task of this App or its name, not {task_or_name!r}")

@@ -193,8 +193,8 @@ class AppTask(Schedulable, Generic[P, R]):
             key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
             # After a key conflict, `send` looks for the same call from before a deploy or an upgrade. It must then know
             # which options this call has chosen, because a deploy may have changed only the others.
-            given = {"priority": priority, "queue": queue, **options}
-            overridden = [name for name, value in given.items() if value is not None]
+            call_options = {"priority": priority, "queue": queue, **options}
+            overridden = [name for name, value in call_options.items() if value is not None]
             turned_off = cleared_by(options)  # such as `debounce=None`
             definition = Definition(self.options.aliases or (), [*overridden, *turned_off])
             handle = send(self.app, key, task, definition=definition, legacy_form=partial(_legacy_form, task))

@@ -64,17 +64,17 @@ def cancel_all(
         raise BadParameter("pass --yes to cancel without confirmation, or --dry-run to count the tasks")
     if dry_run or not yes:
         with session.spinner("counting"):
-            counted = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
+            preview = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
         for effect in _other_effects(state, children=children or tree, has_parent=parent is not None):
             session.warn(effect)
         if dry_run:
-            session.show(f"{_tasks(counted.matched)} would be canceled", data=_as_json(counted))
+            session.show(f"{_tasks(preview.matched)} would be canceled", data=_as_json(preview))
             return
-        if not confirm(f"Cancel {_tasks(counted.matched)}?", err=True):
+        if not confirm(f"Cancel {_tasks(preview.matched)}?", err=True):
             session.warn("nothing was canceled")
             raise Exit(ExitCode.REFUSED)
         # The user confirmed only the tasks that were counted, so leave out those accepted since.
-        filters["created_to"] = counted.created_to
+        filters["created_to"] = preview.created_to
     try:
         with session.spinner("canceling"):
             result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, tree=tree, reason=reason)

@@ -102,8 +102,8 @@ def add_version(plan_id: PlanId, file: DefinitionFile) -> None:
 @app.command()
 def versions(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
     """List the versions of a plan."""
-    found = session.one_page.list_plan_versions(plan_id, page_size=limit, cursor=cursor)
-    session.show_page(("version", "created"), [(version.version, version.created_at) for version in found])
+    page = session.one_page.list_plan_versions(plan_id, page_size=limit, cursor=cursor)
+    session.show_page(("version", "created"), [(version.version, version.created_at) for version in page])
 
 
 @app.command()

@@ -24,8 +24,8 @@ _HEADERS = ("key", "paused", "weight", "max running", "start rate", "waiting", "
 def keys(queue: QueueName, limit: Limit = 50, cursor: Cursor = None) -> None:
     """List one page of the fairness keys that have settings, a hold, or waiting or running tasks."""
     defaults = session.client.get_queue(queue)
-    found = session.one_page.list_queue_keys(queue, page_size=limit, cursor=cursor)
-    session.show_page(_HEADERS, (_row(key, defaults) for key in found))
+    page = session.one_page.list_queue_keys(queue, page_size=limit, cursor=cursor)
+    session.show_page(_HEADERS, (_row(key, defaults) for key in page))
 
 
 def set_key(
@@ -43,12 +43,12 @@ def set_key(
 ) -> None:
     """Change the settings of a fairness key. Omitted ones stay unchanged."""
     # An omitted option becomes UNSET, which keeps the setting. The value `none` becomes None, which removes it.
-    given = {
+    option_values = {
         "weight": UNSET if weight is None else weight,
         "max_running": parse_count(max_running, "--max-running"),
         "start_rate": parse_rate(start_rate, "--start-rate"),
     }
-    changes = {name: value for name, value in given.items() if value is not UNSET}
+    changes = {name: value for name, value in option_values.items() if value is not UNSET}
     if not changes:
         raise BadParameter("pass --weight, --max-running or --start-rate")
     checked_name(key, "KEY")
@@ -58,10 +58,10 @@ def set_key(
 
 def pause_key(queue: QueueName, key: KeyName) -> None:
     """Stop starting the tasks of a fairness key. The queue still accepts new ones."""
-    paused = _change(queue, key, paused=True)
-    session.show(f"{cell_text(paused.key)} is paused")
-    if not (paused.ready or paused.running):
-        session.warn(f"{paused.key} has no ready or running tasks. If you mistyped it, undo this with resume-key.")
+    paused_key = _change(queue, key, paused=True)
+    session.show(f"{cell_text(paused_key.key)} is paused")
+    if not (paused_key.ready or paused_key.running):
+        session.warn(f"{paused_key.key} has no ready or running tasks. If you mistyped it, undo this with resume-key.")
 
 
 def resume_key(queue: QueueName, key: KeyName) -> None:

@@ -37,8 +37,9 @@ TRANSITIONS: dict[IntentState, frozenset[IntentState]] = {
     S.DELETED: frozenset({S.RESERVED}),
 }
 
-# These states are not metered and never sent to a storage node. Only they can be released. A release is not a
-# transition: the generation is removed, because it certainly did not reach the upstream.
+# In these states, Orbit does not know that the upstream has accepted the download. So no usage is metered, and nothing
+# is sent to a storage node. If it turns out that the upstream does not have the download, the intent is *released*: its
+# generation is removed. That is why TRANSITIONS has no state for this outcome.
 NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the process that made the call may still report its outcome
 DELETING = frozenset({S.DELETE_PENDING, S.DELETED})  # carry a delete_operation_id

@@ -54,6 +54,7 @@ def legacy_message_ignored(name: str | None, code: int) -> None:
 
 
 def intents_recovered(*, unknown: int, released: int) -> None:
+    """Counts the intents of crashed servers that a recovery has made UNKNOWN, or has removed as never submitted."""
     if unknown or released:
         RECOVERED.labels(result="UNKNOWN").inc(unknown)
         RECOVERED.labels(result="RELEASED").inc(released)

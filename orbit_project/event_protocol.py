@@ -44,14 +44,14 @@ class CloseCode(IntEnum):
     NODE_RESTARTS = 1012
     TRY_LATER = 1013
     INVALID = 4400
-    CREDENTIAL = 4401
+    CREDENTIAL = 4401  # The token is missing, invalid or revoked.
     FORBIDDEN = 4403
-    SILENT = 4408
+    SILENT = 4408  # The subscriber does not answer pings.
 
 
 _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer(0)}
-# The statuses that subscribers are told of, which exclude SUBMITTING. A deleted or RELEASED (never submitted) download
-# has no row left to show a status, so those two are not in `DisplayStatus`.
+# Subscribers are told of every status that a download can show (`DisplayStatus`), except SUBMITTING. They are also told
+# when a download disappears: DELETED, or RELEASED if it was never submitted. The schema below adds RELEASED.
 _STATUSES: Final = [
     status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING
 ]

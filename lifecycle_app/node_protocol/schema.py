@@ -7,7 +7,9 @@ The server's messages allow no additional fields. A node's messages do, because 
 state to an entry. Those fields are ignored.
 
 A *node* here is a storage node, a machine that downloads and keeps files, and the *site* is the server. A *gid* is the
-integer that identifies a download.
+integer that identifies a download, which the protocol calls a gallery. The site sends *commands* to download or delete
+one, and the node sends *reports* with one entry for each download. A *legacy* node speaks the protocol before version
+2. The *codec* is `messages.py`, which encodes and parses the messages.
 """
 
 from typing import Final
@@ -76,6 +78,7 @@ FROM_SITE: Final[_Messages] = {
 
 def node_asyncapi() -> Schema:
     """The AsyncAPI document, seen from the site: it receives what is in `node` and sends what is in `site`."""
+    # The acknowledgement gets no operation of its own, because `_receive` describes it as the reply to a report.
     unsolicited = [name for name in FROM_SITE if name != "report_ack"]
     report_id = asyncapi.correlation_id(
         "reportId", "The ID that the node assigns to a report. It stays the same when the report is resent."

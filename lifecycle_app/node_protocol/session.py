@@ -57,6 +57,7 @@ class Closed:
 #   Closed           sends the remaining output, and closes the connection
 Event = Identity | StorageProtocol | TaskReport | FrameType | Closed
 
+# These types belong to the legacy protocol. Orbit accepts their frames, but does not parse them.
 RESERVED_TYPES = frozenset(FrameType(code) for code in range(FrameType.LEGACY_4, FrameType.LEGACY_9 + 1))
 
 # The frame types that a node may send in each state, with their maximum lengths. Others are refused by their header.
@@ -151,6 +152,7 @@ class NodeSession:
         """Decodes the buffered frames into events, one at a time, because each can change which frames are allowed."""
         events: list[Event] = []
         try:
+            # ALLOWED lacks IDENTIFYING and CLOSED, so reading stops in those states.
             while self.state in ALLOWED and (frame := self._decoder.next_frame(ALLOWED[self.state])):
                 event = frame.type if self._ignores(frame.type) else messages.parse(frame)
                 if isinstance(event, Identity):

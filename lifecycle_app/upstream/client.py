@@ -32,7 +32,7 @@ QUANTITY_DEFAULT = 1  # the usage that is counted if the upstream reports no siz
 
 @dataclass(frozen=True)
 class Prepared:
-    """What `prepare` answered: the JSON object exactly as it was sent, and the quantity that is metered."""
+    """What `prepare` answered: the JSON object exactly as it was sent, and the usage to charge the requester."""
 
     text: str
     quantity: int
@@ -89,6 +89,7 @@ class HttpUpstream:
         size = document.members().get("size")
         if size is None or size.kind == "null":
             return Prepared(document.raw, QUANTITY_DEFAULT)
+        # The length is checked first, because `int` raises for a very long string of digits.
         is_integer = size.raw.isdigit() and len(size.raw) <= len(str(limits.QUANTITY_MAX))
         if not is_integer or int(size.raw) > limits.QUANTITY_MAX:
             fault = f"the size that the upstream returned is not an integer from 0 to {limits.QUANTITY_MAX}"

@@ -38,7 +38,8 @@ FOREIGN_PREFIXES: Final = ("ORBIT_TEST_", "ORBIT_EXAMPLE_", "ORBIT_BENCH_")
 
 NODE_ID_LENGTH_MAX: Final = 64
 PROCESSES_MAX: Final = 99
-PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")  # room for the suffix, such as "/2", in each process's node id
+# With several processes, each one's node id gets a suffix such as "/2". This is the length of the longest suffix.
+PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 HOUR_MS: Final = 3_600_000
 SILENT_PINGS_MIN: Final = 3  # The silence timeout must span at least this many pings.
@@ -192,6 +193,8 @@ class Configuration:
         None,
         "Lifecycle app only. Orbit sends a POST request to this URL when the status of a download changes",
     )
+    # A *gid* is the number of a download. A *release* is the removal of a download that was never submitted. Without
+    # this setting, the URL gets no releases, and gets each status of a download only once.
     notify_all_changes: bool = _setting(
         values.BOOLEAN,
         "0",
@@ -239,6 +242,7 @@ class Configuration:
     )
     claim_batch: int = _count(32, 1, 1_000, "Maximum number of tasks that one claim reserves")
     claim_pending: int = _count(128, 1, 10_000, "Maximum number of claims that are waiting or running, per node")
+    # "Polling" means the speculative claims, which look for tasks although none are expected.
     claim_pacing: str = _setting(
         values.choice("work", "literal"),
         "work",
@@ -285,6 +289,7 @@ class Configuration:
         100_000,
         "Failed authentications allowed per minute from one IP address. Further failures get a 429 response",
     )
+    # The default depends on the database, so it is None here. `retention.short_history.succeeded_days` applies it.
     retain_succeeded_days: int | None = _setting(
         values.integer(1, 36_500),
         None,
@@ -495,6 +500,7 @@ def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Co
         "allowed_hosts": LOOPBACK_HOSTS if address.is_loopback else None,
         "node_id": default_node_id(address),
         "log_format": "console" if debug else "json",
+        # An explicit ORBIT_RETAIN_AUDIT applies to submissions too. Otherwise their entries go when their tasks do.
         "retain_submission_audit_days": given.get(
             "retain_audit_days", min(before_derived["retain_tasks_days"], before_derived["retain_audit_days"])
         ),

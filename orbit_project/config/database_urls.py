@@ -194,6 +194,7 @@ def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
     # `DatabaseUrl` has fields for one TCP address. Several hosts, or a socket (/path or @name), stay in the options.
     is_list_or_socket = re.search(r"[,/@]", hosts + ports) is not None
     if is_list_or_socket:
+        # A value of only commas, as in the ports of `a,b`, sets nothing and is left out.
         address = [(key, text) for key, text in (("host", hosts), ("port", ports)) if text.strip(",")]
         return DatabaseUrl("postgresql", name, user, password, options=(*address, *options.items()))
     return DatabaseUrl("postgresql", name, user, password, hosts, int(ports) if ports else None, tuple(options.items()))

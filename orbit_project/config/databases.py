@@ -144,7 +144,8 @@ def _tls_options(url: DatabaseUrl) -> dict[str, Any]:
     if url.ssl_mode in VERIFYING_SSL_MODES and not names_authority:
         files |= _system_authorities()
     # PREFERRED should use TLS if the server offers it. If mysqlclient is built with MariaDB Connector/C, it uses no TLS
-    # in that mode unless a file is given. In that library, REQUIRED has the wanted meaning.
+    # in that mode unless a file is given. That library's REQUIRED does what PREFERRED should: despite its name, it
+    # falls back on clear text if the server has no TLS.
     mode = "REQUIRED" if url.ssl_mode == "PREFERRED" and _uses_mariadb_connector() else url.ssl_mode
     return {"ssl_mode": mode, **({"ssl": files | cipher} if files or cipher else {})}
 

@@ -1,7 +1,8 @@
 """Configures logging: structlog in front of the standard library, one line per event on stderr.
 
-Every library logs through `logging`, Orbit's own code through `tasks_app.observability.telemetry`; both end in the same
-renderer.
+Libraries log through `logging`, and Orbit's own code through `tasks_app.observability.telemetry`. Both kinds of record
+end in the same renderer. A function with the parameters `(logger, method, event)` is a structlog *processor*: structlog
+calls it for each record, and passes the returned dict to the next processor.
 """
 
 import contextlib
@@ -49,6 +50,7 @@ def _escape_line_breaks(logger: Any, method: str, event: dict[str, Any]) -> dict
     """Escapes unprintable characters, so that a caller's text cannot forge a log line (JSON escapes by itself)."""
     for key, value in event.items():
         if isinstance(value, str) and not value.isprintable() and key != "exception":
+            # `ascii` returns the escape sequence in quotes, which the slice removes.
             event[key] = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in value)
     return event
 

@@ -62,6 +62,7 @@ def _selected_link(request: HttpRequest) -> str | None:
     """Returns the most specific menu link that matches the request. The theme would select every matching link."""
     # Every menu item asks for the result, so it is cached in the request.
     if "orbit.menu_link" not in request.META:
+        # Only the items from `_item` have "active". This leaves out the dashboard, whose path would match every page.
         links = [item["link"](request) for group in _MENU for item in group["items"] if "active" in item]
         matching = [link for link in links if _matches(request, link)]
         request.META["orbit.menu_link"] = max(matching, key=len, default=None)

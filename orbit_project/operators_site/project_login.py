@@ -63,9 +63,10 @@ def _authenticate(request: HttpRequest) -> logins.Login:
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
     login, key = logins.verify(request.headers[logins.HEADER], received, application_by_key)
-    # `admit` has a side effect: it writes the user's current role to their running bulk operations.
+    # `admit` returns the user as an operator of the key's application. It also updates the role that their running bulk
+    # operations use, because the server learns of a changed role only from a request.
     operator = project_users.admit(application_by_key[key], login)
-    vars(request)["user"] = ProjectUser(operator)
+    vars(request)["user"] = ProjectUser(operator)  # The type stubs allow only Django's own users as `request.user`.
     apply_prefix(request, login.prefix)
     # Django's CSRF check compares the Origin header with the server's origin, but the browser sees only the project's.
     # So a request from the project's origin gets the server's, and any other gets "null", which fails the check.

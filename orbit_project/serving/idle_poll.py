@@ -18,9 +18,9 @@ from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
 _ALWAYS_POLLED: Final = ("resource keys",)  # Every poll asks about this loop, because tasks wait for its work.
-# A sequence's `recheck_at` asks the loop "resource keys" to look at it again. A server that writes this column sets
-# the event `recheck_expected`, and so needs no query to know. Only a recheck that a stopped process or a management
-# command has left must be found in the table, and every tenth poll is enough for that.
+# The loop "resource keys" also has work when the column `recheck_at` of a sequence is due. Usually no query is needed
+# to find that out, because a server that writes the column also sets its own event `recheck_expected`. But the writer
+# may have been a management command, or a server that has since stopped. So every tenth poll reads the table.
 _SEQUENCES_PERIOD: Final = 10
 
 
@@ -59,7 +59,7 @@ def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
 def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = True) -> set[str]:
     """Returns the names of the loops that have nothing to do. `among` limits which loops are asked about.
 
-    The loop "resource keys" also rechecks sequences. Their table is read only `with_sequences`.
+    None asks about all loops. The table of sequences is read only if `with_sequences` is true.
     """
     with reading() as tx:
         queries = [(name, select) for name, select in _due_times(tx) if among is None or name in among]

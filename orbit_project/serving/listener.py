@@ -81,7 +81,7 @@ class Listener:
 
     async def stop(self) -> None:
         self._stopping.set()
-        self._request_notification()
+        self._request_notification()  # This wakes the thread, so that it sees `_stopping`.
         await asyncio.to_thread(self._thread.join, STOP_SECONDS)
         self._cleanup.close()
 
@@ -137,7 +137,8 @@ class Listener:
 
     def _probe(self, channel: Channel) -> None:
         """Sends the echo if every live server has a listener, and otherwise makes this server poll again."""
-        # The count includes this listener. It is 0, and no echo is sent, if a live server has no listener.
+        # If every live server has a listener, this sends the echo and returns their number, including this one.
+        # Otherwise it sends nothing and returns 0.
         listener_count = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
         self._is_alone = listener_count == 1
         if not listener_count:

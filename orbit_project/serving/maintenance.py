@@ -42,7 +42,7 @@ from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
 
 COUNTING_STOP_SECONDS = 1.0  # a shutdown waits no longer for the database to store the last counts
-FOLDING_STOP_SECONDS = 3.0  # the same for closing the count parts and writing the fairness keys' ranks
+FOLDING_STOP_SECONDS = 3.0  # the same for the last runs of the loops `folding` and `ranking`
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -91,7 +91,8 @@ def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
 def ranking(load: Load = UNLOADED) -> Loop:
     """Returns the loop that writes this process's deferred changes to fairness keys.
 
-    Its interval is infinite, so it runs only when such a change wakes it.
+    The changes decide the keys' *ranks*: the order in which a queue serves its keys. The loop's interval is infinite,
+    so it runs only when a deferred change wakes it.
     """
     writer, wakeup = RankWriter(), deferred.unwritten.wakeup
     return Loop("key ranks", inf, writer.step, wake=wakeup, load=load, runs_at_stop=True, last_work=writer.write)

@@ -84,7 +84,7 @@ class Node:
     application_of: Callable[[str], str | None]  # returns a token's application ID, or None if it is invalid
     relay: HintRelay  # passes hints to subscribers in the event loop; unrelated to an outbox's relay
     throttle: Throttle  # delays the work of callers that overload the node
-    api_pool: BoundedPool | None = None  # The node creates this pool itself, unless a part needs the same one.
+    api_pool: BoundedPool | None = None  # Pass one to share it with a part. With None, the node creates its own.
 
     def __post_init__(self) -> None:
         load = self.throttle.load
@@ -108,6 +108,7 @@ class Node:
             message_bytes_max=self.websocket_paths,
         )
         self.relay.subscribe(self._long_polls.hint)
+        # Through this attribute, the workers' part learns which tasks and namespaces long polls are waiting for.
         self.relay.polled_ids = self._long_polls.polled_ids
         self._server.each_tick.append(measure_pools)
         self._stop_requested = asyncio.Event()

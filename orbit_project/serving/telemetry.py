@@ -97,18 +97,22 @@ def throttled(caller: str, kind: str, *, is_first: bool) -> None:
 
 
 def flooding(caller: str) -> None:
-    """Logs that a throttled caller has more work waiting than it may queue."""
+    """Logs that a throttled caller has more work waiting than it may queue.
+
+    The server then also limits the caller's background work, such as the schedules (plans) that fire most often.
+    """
     _log.warning(
         "a caller is flooding the node; limiting its frequent plans, due tasks and progress events", caller=caller
     )
 
 
 def front_failed(error: BaseException, *, request_id: str) -> None:
-    """Logs an unexpected error in the server's own handling of a request, as opposed to one in a Django view."""
+    """Logs an unexpected error in the *front*: the server's own code that handles a request around Django's view."""
     _log.error("failed to handle a request", request_id=request_id, exc_info=error)
 
 
 def caller_unknown(error: BaseException) -> None:
+    """Logs that the lookup of a token has failed with an error. An invalid token is not logged here."""
     _log.warning("the application of a token could not be looked up", **error_fields(error))
 
 

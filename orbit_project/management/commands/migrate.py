@@ -39,6 +39,7 @@ class Command(DjangoMigrate):
     def run_from_argv(self, argv: list[str]) -> None:
         """Lets Ctrl-C end the process at once on MariaDB and MySQL, whose driver would first finish its statement."""
         is_interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        # Of the supported databases, only MariaDB and MySQL cannot roll back schema changes.
         if is_interruptible and not connections[DEFAULT_DB_ALIAS].features.can_rollback_ddl:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
         super().run_from_argv(argv)
@@ -92,7 +93,7 @@ class Command(DjangoMigrate):
         """A hook for subclasses, called when a migration could not lock its table and will be tried again."""
 
     def _try_to_migrate(self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]) -> bool:
-        """Returns False if a migration met another transaction. It was then rolled back, or can be repeated."""
+        """Runs Django's `migrate` once. Returns False if a migration could not get a lock and must be tried again."""
         # A read-only run takes no lock, because that would create the lock's table or file. A run with `--prune` is not
         # read-only: Django applies that option even with `--plan` or `--check`.
         is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
@@ -141,8 +142,8 @@ def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: o
     For speed, each operation rebuilds only the model classes that it needs. If the database can roll back schema
     changes, each migration is recorded as applied in the transaction that applies it.
     """
-    # `record_atomically` adds an operation to the migrations. If `limit_rendering` ran after it, all models would be
-    # rendered for that operation.
+    # The order matters. `record_atomically` adds an operation to each migration. If `limit_rendering` ran after it, all
+    # model classes would be rebuilt for that operation.
     limit_rendering(plan)
     if connections[using].features.can_rollback_ddl:
         record_atomically(plan)

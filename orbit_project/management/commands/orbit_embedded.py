@@ -21,7 +21,7 @@ of an older release omits the keys that it does not know. Several keys say which
     reports     whether the parent understands the lines `alive` and `database`
     progress    whether the parent understands the lines `migrating` and `migrated`
     old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
-    burst       whether the node must catch up on its maintenance before it stops
+    burst       whether the project's worker runs only briefly; the node then does its due maintenance before it stops
     last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
     obstacles   whether the parent understands the lines `obstacle` and `restored-copy`
 
@@ -170,7 +170,7 @@ def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
     elif understands_database:
         parent.wait_for_admission(f"database {own_id}")
     with as_command_errors():
-        guard.require_original()
+        guard.require_original()  # A copy that was confirmed above now counts as the original.
     return guard
 
 
@@ -196,7 +196,9 @@ def _obstacles(setup: dict[str, Any], *, is_copy: bool) -> list[str]:
     if "tenant" not in setup:
         return []
     tenant = setup["tenant"]
-    outbox = None if is_copy else _outbox(setup)  # Confirming a copy makes it forget the outboxes of the original.
+    # A copy still has the original's record of its outboxes. Confirming the copy erases that record, so the project's
+    # outbox is not checked against it.
+    outbox = None if is_copy else _outbox(setup)
     with as_command_errors():
         objections = objections_to_project(
             tenant["application"], tenant["namespace"], tenant["policy"], tenant["tokens"], outbox
@@ -228,7 +230,9 @@ def _trust_project(setup: dict[str, Any]) -> None:
     """
     if "tenant" in setup:
         names = [setup["tenant"]["application"]]
-    else:  # The application is named after the project's folder, which may have been renamed since.
+    else:
+        # In development, the application was named after the project's folder. The folder may have been renamed since,
+        # so the name is looked up by the ID in the credentials file.
         credentials = json.loads(Path(setup["bootstrap"]["credentials"]).read_text())
         names = list(Application.objects.filter(pk=credentials.get("application_id")).values_list("name", flat=True))
     project_keys = [LoginKey(name, key) for name in names for key in setup.get("login_keys", ())]

@@ -40,6 +40,7 @@ class Command(ServerCommand):
         )
 
     def check_migrations(self) -> None:
+        """Django calls this before `handle`. The override reports an error as a message, without a traceback."""
         with arguments.as_command_errors():
             super().check_migrations()
 
@@ -58,8 +59,8 @@ class Command(ServerCommand):
     async def _serve(self, bind: Address) -> None:
         stop = asyncio.Event()
         on_stop_signal(asyncio.get_running_loop(), stop.set)
-        # Default to a separate node id, so that an API node on this machine is not mistaken for an earlier run of this
-        # process.
+        # The default node id comes from the HTTP address, so an `orbit_serve` on this machine would have the same one.
+        # This process would then supersede it. So unless ORBIT_NODE_ID is set (`given`), the id comes from `bind`.
         node_id = settings.ORBIT.given.get("node_id") or default_node_id(bind)
         part = LifecyclePart(
             owner=Owner(node_id),

@@ -86,7 +86,9 @@ class Command(ServerCommand):
             raise CommandError("--resume cannot be combined with --again, --stopped-at or --outbox", returncode=2)
         with arguments.as_command_errors():
             objections = list(_objections_to_backup(options["database_id"]))
-            if objections:  # The other checks would describe the wrong database, or cannot read it.
+            if objections:
+                # This is the wrong database, or it cannot be read, so the checks of its contents are skipped. Without
+                # a `last` attempt, `--stopped-at` is compared only with the current time.
                 _refuse_if_any([*objections, *_objections_to_stop(stopped_at, last=None)])
             is_copy = CopyGuard().is_copy()
             if not is_copy:
@@ -127,7 +129,7 @@ def _find_lost_entries(
 
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
-    """Yields the lines of the printed report."""
+    """Yields the lines of the printed report. For each group of tasks, it lists how many have each fate."""
     # If this run only added to a recovery that had already finished, `continues` is the time of that recovery.
     if report.continues is None:
         groups = {
@@ -174,7 +176,7 @@ def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
 
 
 def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError]:
-    """Objects if the project's database is a copy, or its outbox is not the one that the namespace knows.
+    """Objects if the project's database is a copy, or its outbox is not the one that has been sending to Orbit.
 
     This check is for an Orbit database that is not a copy. It keeps a staging project, for example, from recovering its
     tasks into the production database.

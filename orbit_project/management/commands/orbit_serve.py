@@ -30,7 +30,9 @@ from tasks_app.runtime import readiness
 from tasks_app.runtime.first_start import first_start
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
-HTTP_ROLES = ("api", "admin")  # These roles run no tasks or periodic work, so they may use a copy of a database.
+# A *copy* is a database that was duplicated from another, and would run the original's tasks again. These roles run no
+# tasks or periodic work, so they may use one.
+HTTP_ROLES = ("api", "admin")
 
 
 class Command(BaseCommand):
@@ -73,7 +75,7 @@ class Command(BaseCommand):
             address = settings.ORBIT.http_addr if options["bind"] is None else parse_address(options["bind"])
         except ValueError as error:
             raise CommandError(str(error)) from None
-        if handover is not None:
+        if handover is not None:  # A supervisor has started this process, and has bound the port itself.
             self._apply_address(address)
             run_node(Receiver(socket.socket(fileno=handover)), roles, drain_timeout, self._print_ready)
             return

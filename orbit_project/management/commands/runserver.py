@@ -38,7 +38,7 @@ class Command(runserver.Command):
             run_with_reloader(partial(self._load, options), partial(self._serve, options))
         else:
             self._load(options)
-            self._serve(options, lambda: None)
+            self._serve(options, on_ready=lambda: None)
 
     def _load(self, options: dict[str, Any]) -> None:
         """Imports and checks the code before serving, so that the reloader can catch an error and wait for a fix."""
@@ -97,7 +97,7 @@ def _obstacle_to_work() -> str | None:
 
     try:
         require_supported_database(connection)
-        if CopyGuard().is_copy():
+        if CopyGuard().is_copy():  # It was duplicated from another database, whose tasks it would run again.
             command = f"orbit_confirm_copy {DatabaseIdentity.objects.get().database_id}"
             return f"the database is a copy. To run its tasks, schedules and webhooks, run `{command}` and restart"
     except ImproperlyConfigured as error:

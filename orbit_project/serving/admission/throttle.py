@@ -105,9 +105,10 @@ class _Account:
         could start before the first real cost is known.
         """
         if self.caller in load.flooding:
-            share -= SHARE_OF_REFUSALS  # The caller pays for its rejections.
-        # Admitted jobs that have not finished are not in `seconds` yet, so they must not lower the average. Neither
-        # must work that finished without being admitted, such as workers' reports.
+            share -= SHARE_OF_REFUSALS  # Rejecting its flood takes processor time too, which comes out of its share.
+        # The average divides by the smaller count, because either can be too high. `admitted` includes running jobs,
+        # whose time is not in `seconds` yet. `done` includes workers' reports, which are never admitted: their cost
+        # must be charged to the claims.
         job_count = max(1.0, min(self.admitted, self.done))
         cost = max(COST_SECONDS_MIN, self.seconds / job_count)
         is_far_over_share = self.seconds >= 2 * share * AVERAGE_SECONDS
@@ -158,6 +159,7 @@ class Throttle:
             work()
             return None
         queue = account.waiting.setdefault(kind, {})
+        # Only new requests and handshakes are rejected. Claims and reruns of long polls belong to accepted work.
         if kind in (Kind.REQUEST, Kind.HANDSHAKE) and _is_full(queue):
             if self.load.is_heavy:  # The share is below `HALF`.
                 if not account.flooding_checks:
@@ -240,7 +242,8 @@ class Throttle:
         """Whether there is a quiet tenant to protect, and another caller to protect it from."""
         busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal_share)}
         quiet_tenants = tenants - busy
-        return bool(quiet_tenants) and len(tenants | busy) > 1
+        has_other_caller = len(tenants | busy) > 1  # another tenant, or a busy client without a token
+        return bool(quiet_tenants) and has_other_caller
 
     def _publish(self) -> None:
         """Records in `load` whether the server is overloaded, and which callers are throttled or flooding."""

@@ -62,7 +62,7 @@ class LongPolls:
 
     While any are waiting, `changed(waits)` runs in `pool` every 250 ms to detect changes made on other nodes.
     `pace` says whether the server is *quiet*: nothing has happened lately, and the database will announce the next
-    event. Feeds are then polled less often. Tasks are not, because a revision can grow without an event.
+    event. Feeds are then polled less often. Tasks are not, because a task can change without an event.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class LongPolls:
         """
         began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
-        # One caller may fill at most three quarters of the places that the other callers leave.
+        # `may_take` leaves room for others: a caller may have at most three long polls for each place that stays free.
         free_places = server_limits.LONG_POLLS_MAX - self._held.total()
         has_room = may_take(self._held[caller], free_places)
         if self._is_draining or not has_room or began_at >= until:
@@ -147,4 +147,5 @@ class LongPolls:
                 telemetry.change_detection_status(error)
             await asyncio.sleep(POLL_SECONDS * (_FAILURE_SLOWDOWN if self._is_failing else 1))
             if self._pace.is_quiet and not self.polled_ids("task"):
+                # This extends the pause above to QUIET_POLL_SECONDS in total.
                 await self._timer.wait(POLL_SECONDS, quiet_seconds=QUIET_POLL_SECONDS - POLL_SECONDS)

@@ -3,7 +3,8 @@
 `sockets/http_channel.py` calls `HttpFront` in the event loop with an *exchange*: one request, together with the means
 to answer it. `exchange.gone` means that its client has disconnected. An API request takes these steps:
 
-1. `_route` has the caller identified. The result is the `key`: an application's ID, or else the client's address.
+1. `_route` identifies the caller by a `key`: an application's ID, or else the client's address. The throttle and the
+   thread pools give each key its own share.
 2. `_admit` waits until the throttle lets this caller start more work.
 3. `_start` runs Django in a thread.
 4. `_on_wsgi_done` sends the response. If the view has asked to wait, `_long_poll` runs it again after each change.
@@ -182,7 +183,7 @@ class HttpFront:
 
     async def _long_poll(self, exchange: OrbitRequest, key: str, response: Response, header: str | None) -> None:
         """Holds `response` and reruns the request after each change, for as long as its view asks to wait."""
-        seconds_min = 0.0
+        seconds_min = 0.0  # The first change causes a rerun at once. Later reruns are RERUN_SECONDS_MIN apart.
         try:
             while header is not None:
                 wait = parse_wait(header)

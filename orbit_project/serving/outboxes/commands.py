@@ -178,7 +178,7 @@ class _Delivery(RoundDelivery[None]):
         return _accepted_id(self._project.submit_one(self._principal, key, _placeholder(request), any_form=False))
 
     def _holder(self, key: str, request: str) -> str | None:
-        """Return the ID of the task that has the key, or None if that task is a different call.
+        """Return the ID of the task that has the idempotency key, or None if that task is a different call.
 
         This is called when a placeholder could not take the key, so the canceled entry may have been accepted after
         all. Submitting the entry's request again shows that, and creates no task, because the key is taken. With
@@ -230,7 +230,7 @@ def _accepted_id(outcome: Outcome) -> str:
 
 
 def _placeholder(request: str) -> str:
-    """Return the request for the same task, but with a start window that no worker can meet."""
+    """Return the request for the same task, but with a delay, and a deadline so soon after it that it cannot start."""
     nodes = parse_document(request).members()
     members = {name: node.raw for name, node in nodes.items() if name not in ("available_at", "debounce")}
     members |= {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_EXPIRES_IN_MS)}

@@ -62,7 +62,7 @@ class EntryTable(Table[Entry]):
         self._database = database
 
     def still_pending(self, ids: Sequence[int]) -> list[Entry]:
-        """Read those of the entries that are pending."""
+        """Read the entries with these IDs, and leave out any that are no longer pending."""
         if not ids:
             return []
         names = self._database.entry_columns
@@ -73,7 +73,7 @@ class EntryTable(Table[Entry]):
         return [Entry(**dict(zip(names, row, strict=True))) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
-        """Return the ID and fairness hash of pending entries with a hash above `after`, and whether each is due."""
+        """Return `(ID, fairness hash, is due)` for the pending entries whose hash is above `after`, in hash order."""
         # If the index has all the columns of the query, MariaDB may scan all pending entries instead of seeking the
         # hash. To prevent that, this condition, which is always true, uses a column that is not in the index.
         must_seek = " AND LENGTH(task_id) >= 0" if self._database.connection.vendor == "mysql" else ""
@@ -99,7 +99,7 @@ class EntryTable(Table[Entry]):
         return self._database.execute(statement, self._database.timestamp(), _MAIN_DESTINATION)
 
     def update_pending(self, changes: Mapping[int, Changes]) -> None:
-        """Set columns, by entry ID, in those of the entries that are pending."""
+        """Set columns in each entry that is still pending. `changes` maps an entry's ID to the new values."""
         statements.update_pending(self._database.connection, changes)
 
     def update_untried(self, changes: Mapping[int, Changes]) -> None:

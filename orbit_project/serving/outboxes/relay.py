@@ -160,8 +160,8 @@ class Outbox:
         # If an older relay has refused entries or commands that it did not understand, this makes them pending again.
         self._reopener = too_old.Reopener(lambda: self.connection, _MAIN_DESTINATION)
         self._superseded = SupersededScan(self.execute, self._adapted)  # finds old entries that debouncing replaced
-        # The pruner deletes old sent entries. It asks `release` which idempotency keys Orbit no longer needs, and
-        # deletes their entries early. It calls `_expire` for all entries beyond a greater age.
+        # The pruner deletes sent entries in two ways. An entry goes early if `generated_keys.release` says that Orbit
+        # no longer needs its idempotency key. Every other entry goes at a greater age, through `_expire`.
         self._pruner = Pruner(self, lambda keys: generated_keys.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
@@ -206,9 +206,11 @@ class Outbox:
             self._reopener.reopen()
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(self._destination_filter, order)
-        # Each sequence's entries are replaced with its oldest ones, and entries that wait for cancels are left out.
+        # A sequence must be sent in order, so its entries in the batch are replaced with its oldest pending ones.
+        # Entries that must wait until a cancel is delivered are left out.
         sendable = self._sequences.choose(entries) if self._schema is Schema.KEYS else entries
-        # Of each debounce group, only one entry is sent now. In the groups of `choice.waiting`, a newer entry follows.
+        # Only one entry of each debounce group is sent now. `choice.waiting` lists the groups that also have a newer
+        # entry. `followers` returns those newer entries once the first ones have been sent.
         choice = self._bursts.choose(sendable)
         unsent = self._submit(choice.entries)
         self._rotation.put_back(unsent)  # The fairness keys of unsent entries keep their turn.
@@ -303,7 +305,8 @@ class Outbox:
         """Delete some entries that were sent or superseded more than `age` ago. Return whether there may be more."""
         cutoff = self.timestamp(seconds=-age.total_seconds())
         destination_filter = self._destination_filter
-        # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
+        # `updated_at` is when the entry was sent. The condition on `next_attempt_at` only lets the query use the index.
+        # It excludes nothing more, because an entry is sent no earlier than its `next_attempt_at`.
         age_condition = (
             f"{destination_filter} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
         )
@@ -311,8 +314,8 @@ class Outbox:
         sent_rows = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {age_condition}", cutoff, cutoff)
         ids_to_delete = [entry_id for (entry_id,) in sent_rows]
         if self._schema is Schema.KEYS:
-            # A superseded entry is one that a newer entry of its debounce group replaced before it was sent. These go
-            # first, because `Pruner` stops calling this method once no old sent entry is left.
+            # A superseded entry is one that a newer entry of its debounce group replaced before it was sent. These are
+            # deleted first, because `Pruner` stops calling this method once no old sent entry is left.
             superseded = self._superseded.expired(table, _MAIN_DESTINATION, datetime.now(UTC) - age, PRUNE_ENTRIES)
             ids_to_delete = [*superseded, *ids_to_delete][:PRUNE_ENTRIES]
         if ids_to_delete:
@@ -325,6 +328,7 @@ class Outbox:
         """Return a page of the entries that were sent more than `age` ago, for the `Pruner`."""
         condition_and_order, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
         source = f"SELECT {', '.join(map(self.quoted, SentEntry._fields))} FROM {self.by_index(DUE_INDEX)}"
+        # `WHERE TRUE` is there because the filter is either empty or begins with AND.
         rows = self.execute(f"{source} WHERE TRUE {self._destination_filter} AND {condition_and_order}", *values)
         return [SentEntry._make(row) for row in rows]
 
@@ -374,7 +378,7 @@ class Outbox:
                 resolved = self._resolve_conflict(outcome, principal, queue_ids, submission.key, entry.request)
                 changes[entry.id] = self._changes(entry.id, entry.attempts, resolved)
 
-        # This updates the pending entries, and also those that an older relay has refused meanwhile.
+        # This writes `changes`. It also overwrites the refusal of an older relay that did not understand an entry.
         too_old.record_outcomes(self.connection, changes)
         self._sequences.remove_sent(changes)  # Deletes the sent entries' places in their sequences.
         return [entry.id for entry in entries if entry.id not in changes]
@@ -399,7 +403,10 @@ class Outbox:
         return outcome if same_call is None else same_call
 
     def _same_call(self, principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> Outcome | None:
-        """Submit each form of the request under the taken key. Return the outcome of the one that matches, or None."""
+        """Submit each form of the request with `key`. Return the outcome of the form that matches, or None.
+
+        The key is already in use, so no task is created. A form that matches gets the earlier task's receipt.
+        """
         for form in equivalent_forms(request) or [request]:
             try:
                 submission = submission_of(principal, queue_ids, key, form)

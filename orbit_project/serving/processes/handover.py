@@ -26,8 +26,10 @@ class Receiver:
     def take(self, held: int) -> socket.socket | None:
         """Returns the next connection, or None if no descriptor came. Raises EOFError if the supervisor has exited.
 
-        `held` is the number of connections that the process has so far. The new one is reported before it is read.
-        Otherwise, if the process then exited, the supervisor would hand a partly read request to another process.
+        `held` is the number of connections that the process has so far.
+
+        The new connection is reported at once, before anything is read from it. If this process exited after a read
+        but before the report, the supervisor would hand a partly read request to another process.
         """
         try:
             data, descriptors, _, _ = socket.recv_fds(self.channel, len(_CONNECTION), 1)

@@ -63,7 +63,7 @@ class Supervisor:
     # -- Processes
 
     async def _supervise(self, number: int, metrics: str) -> None:
-        """Keeps process `number` running until the supervisor stops."""
+        """Keeps process `number` running until the supervisor stops. `metrics` is the directory of shared metrics."""
         clock = asyncio.get_running_loop().time
         delay = 0.0
         was_ready = False
@@ -90,7 +90,7 @@ class Supervisor:
             return error.errno or 1, False
         self._children[sender] = process
         asyncio.get_running_loop().add_reader(sender.channel, self._reported, sender)
-        if self._stopping.is_set():
+        if self._stopping.is_set():  # The stop came while the process was starting, so `_stop` has missed it.
             _signal(process, signal.SIGTERM)
         status = await process.wait()
         asyncio.get_running_loop().remove_reader(sender.channel)

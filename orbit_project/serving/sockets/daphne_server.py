@@ -92,7 +92,7 @@ class OrbitFactory(http.HTTPFactory):
         return super().buildProtocol(addr) if self.server.has_room() else None
 
     def log(self, request: http.Request) -> None:
-        """`telemetry.access` writes the access log."""
+        """Turns off Twisted's access log. `telemetry.access` writes Orbit's."""
 
 
 class OrbitServer(Server):
@@ -245,7 +245,7 @@ class OrbitServer(Server):
         transport.resumeProducing()
 
     def protocol_connected(self, protocol: OrbitWebSocket) -> None:
-        """Daphne's hook at the start of a handshake. Does nothing."""
+        """Daphne calls this at the start of a handshake. It does nothing, because `upgrade` tracks the connection."""
 
     def protocol_disconnected(self, protocol: OrbitWebSocket) -> None:
         """Gives the application a short time to exit. The WebSocket calls this when it closes or is refused."""

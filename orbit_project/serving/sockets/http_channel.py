@@ -122,7 +122,7 @@ class OrbitRequest(http.Request):
     # -- The exchange
 
     def set_caller(self, caller: str) -> None:
-        """Assigns the connection to `caller` for the event loop's round-robin scheduling."""
+        """Records whose connection this is, so that a busy event loop can take turns among callers when it reads."""
         if self.channel.transport is not None:
             self.channel.transport.set_caller(caller)
 
@@ -268,7 +268,7 @@ class OrbitChannel(http.HTTPChannel):
 
     def connectionLost(self, reason: Any) -> None:
         self.factory.server.channels.discard(self)
-        if self.is_refused:
+        if self.is_refused:  # A refused request may have stored part of its body, which counts against the budget.
             for request in self.requests:
                 request.release_upload()
         super().connectionLost(reason)

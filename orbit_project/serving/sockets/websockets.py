@@ -237,6 +237,7 @@ class OrbitWebSocket(WebSocketProtocol):
         if kind == "websocket.close":
             self.serverClose(message.get("code"), message.get("reason"))
             return
+        # An accept is valid only during the handshake, and data only afterwards. Daphne's `handle_reply` sends either.
         required_state = self.STATE_CONNECTING if kind == "websocket.accept" else self.STATE_OPEN
         if self.state == required_state:
             self.handle_reply(message)

@@ -57,6 +57,7 @@ class EventConsumer(AsyncWebsocketConsumer):
             async with self._subscribers.admitted(subscription):
                 await self.accept()
                 await self._push(subscription)
+            # `_push` returns only when the server begins to shut down.
             code, reason = CloseCode.NODE_RESTARTS, DRAINING
         except Exception as error:
             code, reason = _closing(error)
@@ -91,7 +92,8 @@ class EventConsumer(AsyncWebsocketConsumer):
             if now >= heartbeat_at:
                 heartbeat_at = _next_tick(now, HEARTBEAT_SECONDS)
                 await self.send(subscription.heartbeat())
-            if not subscription.is_behind:  # The last page was not full, so it has reached the feed's end.
+            # A subscriber that is behind reads its next page at once. One at the feed's end waits for a change.
+            if not subscription.is_behind:
                 await self._subscribers.wait(subscription, until=min(heartbeat_at, depths_at))
 
 

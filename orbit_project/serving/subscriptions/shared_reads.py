@@ -51,7 +51,8 @@ def group_key(subscription: Subscription) -> Hashable:
     kinds = subscription.with_events, subscription.with_operations
     if subscription.is_behind:
         return namespace_id, kinds, subscription.place
-    # A subscriber that skips the old entries would have to wait while they are read for one that wants them.
+    # A page is read with the earliest `since` in its group. So subscribers who skip the old entries get their own
+    # group, or they would wait while those entries are read for a subscriber who wants them.
     skips_history = bool(subscription.place.since)
     return namespace_id, kinds, skips_history
 

@@ -32,8 +32,9 @@ from workers_app.hint_relay import HintRelay
 
 DRAINING: Final = "the node is shutting down; connect to another node"
 READ_SECONDS_MIN: Final = 0.1  # between two reads at the end of a busy feed
-# The key of a wait is `(kind, namespace ID)`. The kind "events" ends at each new task event. Subscribers who want no
-# task events use this kind instead, which the check for long polls (`changed`) ignores.
+# A wait has the key `(kind, namespace ID)`. A wait of the kind "events" ends at each new task event, which the imported
+# function `changed` detects. Subscribers who want no task events must not be woken by them. They use the kind below,
+# which `changed` ignores.
 _NO_EVENTS: Final = "no events"
 
 

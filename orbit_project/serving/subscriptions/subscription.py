@@ -69,11 +69,11 @@ class Subscription:
         self._require_permissions()
         for queue_id in self.queue_ids:
             try:
-                queues.get(self.principal, queue_id)
+                queues.get(self.principal, queue_id)  # only to check that the queue exists
             except NotFound:
                 raise InvalidArgument.field("depth", f"{queue_id} is not a queue of this namespace") from None
         if self.with_operations and query.text("after") == NOW:
-            # `feed_place` would consider only task events, but the statuses so far must be skipped too.
+            # `after=now` skips everything so far. `feed_place` would skip only the task events, and not the statuses.
             self.place = status_feed.start_now(self.principal.namespace_id)
         else:
             self.place = feed_place(self.principal, query.text("after"))

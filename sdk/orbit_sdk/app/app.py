@@ -4,8 +4,8 @@ Most of the state is about choosing the client. The first of these that applies 
 
 1. Inside the test helper `orbit_in_memory`, the in-memory client.
 2. The client or credentials that the App was given in code, or else the credentials in the environment.
-3. With the outbox, the client of the surrounding Django project.
-4. A client of the App's own, with the credentials of that project.
+3. With `Config(outbox=True)`, the client of the Django project in which the App runs.
+4. Otherwise a new client, with the credentials of that Django project.
 """
 
 # The first matching overload of `task` is the right one.
@@ -244,7 +244,8 @@ class App:
                 # This makes `get` convert the result to the types in the task's return annotation.
                 handle._restore = tasks_by_version[version]._restored_result
             is_flow = name == FLOW_HANDLER  # a chain, group or chord
-            if tasks_by_version or is_flow:  # Any version of the task will do.
+            # If the App has only another version of the task, the handle is still returned, but converts no result.
+            if tasks_by_version or is_flow:
                 return handle
         raise NotFound(code="NOT_FOUND", status=404, message=f"this app has no task with the id {result_id!r}")
 

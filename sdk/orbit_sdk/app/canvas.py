@@ -69,7 +69,8 @@ class Signature:
         part = {
             "handler": task.name,
             "handler_version": task.version,
-            # Finding the id of a queue may take a request, so with the outbox the flow's worker does it.
+            # With the outbox, this is the queue's name, and the flow's worker looks up the ID. A lookup here could need
+            # a request to Orbit, which the outbox is meant to avoid. Without the outbox, it is the ID.
             "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
             # `stored` converts a value that JSON cannot express, and `marked` makes Decimals arrive as Decimals.
             "args": marked([stored(value, "args") for value in self.args]),
@@ -105,9 +106,8 @@ class Signature:
                 f"{self.task.name}: a fairness_key function needs all arguments when the flow is submitted, "
                 "but this task receives the previous result. Use si(), or pass fairness_key to the flow's apply_async()"
             )
-        previous_result = (
-            [None] if gets_previous_result else []
-        )  # None stands in for the value, which is not known yet.
+        # None stands in for the previous result, which is not known yet.
+        previous_result = [None] if gets_previous_result else []
         try:
             self.task.payload([*previous_result, *self.args], self.kwargs)
         except TypeError as error:
@@ -143,7 +143,8 @@ class Flow:
 
     def _check_length(self, *, has_deadline: bool) -> None:
         """Raises InvalidRequest for a flow that would exceed a limit after some of its parts have run."""
-        # A task can record `STEPS_MAX` steps. A chain records one step for each part, or two if it has a deadline.
+        # The flow's task records a step for each part of a chain, or two if the chain has a deadline. A task can record
+        # at most `STEPS_MAX` steps, which limits the chain's length. Groups and chords have a limit of their own.
         if self.kind != "chain":
             what, parts_max = self.kind, GROUP_PARTS_MAX
         elif has_deadline:
@@ -265,8 +266,8 @@ class Flow:
     def _own_priority(self, priority_of: PriorityOf) -> int | None:
         """Return the priority of the flow's own task, which is the highest of any part.
 
-        It is None if any part has no priority. Such a part should get the server's default, but a child task without
-        a priority inherits that of its parent.
+        It is None if any part has no priority. A child task without a priority inherits its parent's. So if the flow's
+        task had one, that part would get it instead of the server's default.
         """
         priorities = [priority_of(task) for task in self.tasks]
         return None if None in priorities else max(priority for priority in priorities if priority is not None)

@@ -128,7 +128,8 @@ class TaskHandle(Controls, Generic[R]):
         if task.state is TaskState.SUCCEEDED:
             # A large flow (chain, group or chord) stores a short result, which is completed from its child tasks.
             result = full_result(task.result, lambda: self._client) if task.handler == FLOW_HANDLER else task.result
-            # Without `_restore`, `unwrapped` only removes the type marks, and leaves plain JSON.
+            # A value that JSON cannot express, such as a UUID, is stored as text inside a marker. `_restore` converts
+            # it to its annotated type. Without `_restore`, `unwrapped` only removes the marker, and leaves the text.
             return cast(R, (self._restore or unwrapped)(result))
         if task.state is TaskState.CANCELED and task.superseded_by is not None:
             raise TaskSuperseded(task)

@@ -53,7 +53,7 @@ def declared_tasks(app: App) -> list[DeclaredTask]:
 
 def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:
     """Set the task's schedule `name`, or delete it for None."""
-    # Django is optional, so its settings are not imported.
+    # In a Django project, the default time zone is the project's. Django is optional, so it is not imported here.
     timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
     with task_name_in_errors(task.name):
         plan = None if schedule is None else plan_of(task, schedule, task.names, timezone or "UTC")
@@ -71,7 +71,8 @@ def plan_of(task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[st
 def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
     """Return every name that the task's plan may have had, with and without its version.
 
-    A plan's name also changes when a second version of its task gains or loses a schedule.
+    A rename of the task changes the plan's name. So does a second version with a schedule: `report` then becomes
+    `report@v1`, as `app_schedules` shows.
     """
     names = (*task.names, *(f"{name}@{task.version}" for name in task.names))
     return tuple(name for name in names if len(name) <= NAME_LENGTH_MAX)
@@ -86,6 +87,7 @@ def app_source(app: App, module_name: str) -> str:
     if app.config.schedule_source is not None:
         return app.config.schedule_source
     members = getattr(sys.modules.get(module_name), "__dict__", {})
+    # The module's globals are copied, because another thread may add one during the search.
     variable = next((name for name, value in members.copy().items() if value is app), "")
     if module_name == "__main__":  # `python reports.py` and `orbit worker reports:app` run the same program.
         spec = members.get("__spec__")

@@ -99,7 +99,7 @@ def send(
     try:
         return submit(task)
     except conflict:
-        # The key is taken, so this creates nothing: it finds the existing task, or raises the conflict again.
+        # The key is in use, so this creates nothing: it finds the existing task, or raises the conflict again.
         return submit(legacy_form())
 
 
@@ -154,14 +154,14 @@ def check_before_sending(app: App, task: SubmitTask) -> None:
 
 
 def policy_of_app(app: App) -> Policy | None:
-    """The policy of the namespace that receives the App's tasks, if it is known without a request."""
+    """The policy (STRICT or AGED) of the App's namespace, or None if finding it out would need a request."""
     if app.config.outbox:
         return _registered_outbox().find_policy()
     is_testing_in_memory = in_memory.orbit is not None
     if not is_testing_in_memory and app._client is None and not app._has_own_credentials:
-        # `app.credentials` would now fall back on the Django project's credentials. But this may be `manage.py check`,
-        # running without the environment variables that name the App's real server. The project's namespace may have
-        # another policy, so the policy counts as unknown.
+        # The App has no credentials yet, so `app.credentials` would use the Django project's. That could be the wrong
+        # namespace: `manage.py check` often runs without the environment variables that name the App's own server.
+        # So the policy counts as unknown.
         return None
     try:
         return app.credentials.policy

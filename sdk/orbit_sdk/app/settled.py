@@ -72,7 +72,9 @@ class SettledAppTasks:
         self._checkpoint_handler = f"orbit.settled.{digest}"
         self._cursor: str | None = None
         self._unsaved_events = 0
-        self._saves_first_position = False  # whether to save a checkpoint at once if there is none
+        # Whether to save a checkpoint at once if there is none. Only `run`, a long-lived worker's loop, turns this on.
+        # The simulation for tests, and the last read of a `--burst` worker, call `run_once` directly.
+        self._saves_first_position = False
         self._postponed = Postponed()  # retries the failed submissions of followers; falsy while there are none
 
     def run(self, stopping: threading.Event) -> None:
@@ -103,8 +105,8 @@ class SettledAppTasks:
         cursor = self._cursor or self._saved_cursor(client)
         page, was_cursor_rejected = read_feed(client, cursor, wait_ms=wait_ms, look_back=LOOK_BACK_EVENTS)
         for event in page.items:
-            follow = partial(self.follow, client, event, client.submit_task)
             if event.type is EventType.RECONCILED:
+                follow = partial(self.follow, client, event, client.submit_task)
                 # This calls `follow` now, and keeps it for a retry if it fails.
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", follow)
         self._cursor = page.next_cursor
@@ -142,8 +144,9 @@ class SettledAppTasks:
                 _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
             return
         try:
-            # If Orbit was restored from a backup, it may have forgotten that the follower has run. The settled task
-            # then has a restore token. A submission with that token starts only if it is safe to run twice.
+            # If Orbit was restored from a backup, it may have forgotten that the follower has run. It marks a settled
+            # task for which that is possible with a *restore token*, and `inheriting` copies the token to the follower.
+            # Orbit then makes the follower UNKNOWN instead of starting it, unless it is safe to run twice.
             with inheriting(restore_token_of(settled)):
                 submit(follower_key(event), request)
         except IdempotencyConflict:
@@ -158,14 +161,17 @@ class SettledAppTasks:
             for task in self._app.tasks.values()
             if settled.handler in task.names and task.version == settled.handler_version
         )
-        # Restore the tuples and enum members, according to the annotations of the settled task.
+        # The stored arguments are JSON, and two kinds must be converted back.
+        # 1. Tuples and enum members were stored as lists and plain values. The settled task's annotations restore them.
         args, kwargs = original._restored_arguments(settled.payload["args"], settled.payload["kwargs"])
-        # `typed` lists the arguments that were converted for JSON. Label them, so that they are converted back below.
+        # 2. Other values, such as a UUID, were stored as text, and `typed` lists their positions and names. This wraps
+        # each in a marker, because `readable_arguments` below converts only wrapped values.
         args, kwargs = wrapped_arguments(args, kwargs, settled.payload.get("typed", ()))
         # This adds `outcome`, and `result` if the follower takes it.
         kwargs = follower_kwargs(follower.function, args, kwargs, settled, takes_context=follower._takes_context)
-        # Convert the labeled arguments to the types in the follower's annotations.
+        # Each wrapped value becomes the type in the follower's annotation: in the example, the text becomes a UUID.
         args, kwargs = follower._types.readable_arguments(args, kwargs)
+        # The arguments of a sensitive task make the follower sensitive too. None keeps the follower's own option.
         return follower.request(args, kwargs, sensitive=settled.sensitive or None)
 
     def _saved_cursor(self, client: OrbitClient) -> str | None:

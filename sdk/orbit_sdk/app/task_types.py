@@ -40,7 +40,8 @@ class TakesCtx(Protocol[C_contra, P, R_co]):
 class Decorator(Protocol):
     """What `App.task(…)` returns without `takes_context`.
 
-    The overloads with Never keep a function that returns Any or NoReturn from being taken for an async one.
+    The first overload that matches is used. A function that returns Any or NoReturn would match the overload with
+    Coroutine, and be taken for an async one. The overloads with Never come earlier, and catch such a function.
     """
 
     @overload

@@ -292,7 +292,7 @@ class AppTask(Schedulable, Generic[P, R]):
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the payload for these arguments. Raises TypeError if the function does not accept them."""
         # These types are iterable, but not as the caller meant: `args="abc"` would give three arguments. An empty value
-        # of such a type is accepted.
+        # of such a type is accepted, because it can only mean "no arguments".
         is_misread = isinstance(args, str | bytes | Mapping | Iterator) and list(args)
         if is_misread or not isinstance(args, Iterable):
             raise TypeError(f"{self.name}: args must be a list or a tuple, not {type(args).__name__}")
@@ -301,7 +301,11 @@ class AppTask(Schedulable, Generic[P, R]):
         return {name: marked(member) for name, member in payload.items()}
 
     def _check_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError unless the function accepts the arguments, including any that its decorators supply."""
+        """Raise TypeError unless the function accepts the arguments.
+
+        Normally the signature decides. If a decorator supplies some arguments, the caller must pass only the rest. If
+        the App also has middleware, nothing is checked in that case.
+        """
         if not self._parameters.differ_from_signature:
             self._signature.bind(*args, **kwargs)
         elif not self.app.config.middleware:  # Middleware could still add an argument that the decorators need.
@@ -384,7 +388,8 @@ class AppTask(Schedulable, Generic[P, R]):
             self._check_arguments(payload["args"], payload["kwargs"])
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
-        # Convert the arguments that `typed` lists back to their annotated types.
+        # First convert the arguments that `typed` lists, such as UUIDs, to their annotated types. Then restore the
+        # tuples and enum members, which were sent as plain lists and values.
         args, kwargs = self._types.arguments(*wrapped_arguments(payload["args"], payload["kwargs"], typed))
         args, kwargs = self._restored_arguments(args, kwargs)
         # This stores the arguments in `ctx`, where middleware may change them, and enters the middleware.
@@ -434,7 +439,8 @@ def _refuse_django_options(options: TaskOptions) -> None:
 def _load_handler(module: str, name: str, version: str) -> Callable[[Context, Any], Any]:
     """Return a task's handler in a child process, which knows only the module of the task's function.
 
-    The task need not be a global of that module. So this searches every App that a global is, or belongs to.
+    The task need not be a global of that module. So this looks for Apps: a global may be an App, or another task that
+    leads to its App. Each App that is found is searched for the task.
     """
     for value in list(vars(import_module(module)).values()):
         app = value.app if isinstance(value, AppTask) else value

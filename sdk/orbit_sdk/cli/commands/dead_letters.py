@@ -54,7 +54,7 @@ def replay(
     if queue is None:
         raise BadParameter("--queue is required")
     has_limit = limit is not None
-    if all_ == has_limit:
+    if all_ == has_limit:  # both or neither
         raise BadParameter("pass exactly one of --all and --limit")
     if all_ and key is not None:
         raise BadParameter("--key requires --limit and cannot be used with --all")

@@ -60,7 +60,7 @@ def _show(plan: Plan) -> None:
 
 
 def _warn_about_steps(definition: dict[str, Any]) -> None:
-    """Warn about each misleading step (`*/N`) in the definition's cron expression."""
+    """Warn about each cron step that does not do what it suggests. For example, `*/45` is not every 45 minutes."""
     for warning in step_warnings(definition["schedule"].get("cron") or ""):
         session.warn(warning)
 

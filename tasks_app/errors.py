@@ -106,10 +106,10 @@ class _Rows(Protocol[T]):  # a QuerySet: this module must not import Django
 
 def first_or_not_found(rows: _Rows[T], message: str, *, field: str | None = None) -> T:
     """The first row. Raises NotFound with `message`, and with a detail if `field` is given."""
-    found = rows.first()
-    if found is None:
+    row = rows.first()
+    if row is None:
         raise NotFound(message, details=[] if field is None else [{"field": field, "reason": message}])
-    return found
+    return row
 
 
 class MethodNotAllowed(OrbitError):

@@ -67,8 +67,8 @@ add_tile(
 
 def _sessions_of(worker_name: str, namespace_ids: list[str]) -> list[str]:
     """Returns the ids of a worker's sessions, so that other lists can be filtered by the worker's name."""
-    found = WorkerSession.objects.filter(namespace_id__in=namespace_ids, worker_name=worker_name)
-    return list(found.values_list("session_id", flat=True))
+    sessions = WorkerSession.objects.filter(namespace_id__in=namespace_ids, worker_name=worker_name)
+    return list(sessions.values_list("session_id", flat=True))
 
 
 filters.register_session_lookup(_sessions_of)
@@ -76,8 +76,8 @@ filters.register_session_lookup(_sessions_of)
 
 def _workers_with(credential_id: str) -> list[str]:
     """Returns the names of the workers that are connected with a credential."""
-    found = WorkerSession.objects.filter(credential_id=credential_id, connection_id__isnull=False)
-    return list(found.order_by("worker_name").values_list("worker_name", flat=True))
+    sessions = WorkerSession.objects.filter(credential_id=credential_id, connection_id__isnull=False)
+    return list(sessions.order_by("worker_name").values_list("worker_name", flat=True))
 
 
 credentials.register_connection_lookup(_workers_with)
@@ -260,15 +260,17 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     def complete(self, rows: list[Any]) -> None:
         """Adds the queue names, running tasks and lost leases to a page of sessions, with one query for each."""
-        lost = lost_leases([session.pk for session in rows])
-        served = {session.pk: json.loads(session.queue_ids) for session in rows}
-        queue_ids = {queue_id for of_session in served.values() for queue_id in of_session}
+        losses_by_session = lost_leases([session.pk for session in rows])
+        queue_ids_by_session = {session.pk: json.loads(session.queue_ids) for session in rows}
+        queue_ids = {queue_id for of_session in queue_ids_by_session.values() for queue_id in of_session}
         names = dict(Queue.objects.filter(pk__in=queue_ids).values_list("pk", "name"))
         running = running_per_session(queue_ids)
         for session in rows:
-            session.queue_names = sorted(names[queue_id] for queue_id in served[session.pk] if queue_id in names)
+            session.queue_names = sorted(
+                names[queue_id] for queue_id in queue_ids_by_session[session.pk] if queue_id in names
+            )
             session.running = running.get(session.pk, 0)
-            session.leases_lost = lost.get(session.pk, 0)
+            session.leases_lost = losses_by_session.get(session.pk, 0)
 
     @admin.display(description=_("Name"))
     def name(self, session: WorkerSession) -> str:
@@ -293,9 +295,11 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Queues"))
     def queues(self, session: Any) -> str:
-        shown = session.queue_names[:QUEUES_IN_LIST_MAX]
-        names = format_html_join(" ", "{}", ((columns.badge("neutral", columns.clipped(name)),) for name in shown))
-        if rest := len(session.queue_names) - len(shown):
+        first_names = session.queue_names[:QUEUES_IN_LIST_MAX]
+        names = format_html_join(
+            " ", "{}", ((columns.badge("neutral", columns.clipped(name)),) for name in first_names)
+        )
+        if rest := len(session.queue_names) - len(first_names):
             names = format_html("{} {}", names, _("+%(number)s more") % {"number": rest})
         # The changelist sets `shows_namespace` on each row if the list can span several namespaces.
         return _with_note(names, columns.clipped(session.namespace)) if session.shows_namespace else names
@@ -308,9 +312,9 @@ class WorkerSessionAdmin(OrbitModelAdmin):
     @admin.display(description=_("Handlers"))
     def handler_names(self, session: WorkerSession) -> str:
         handlers = _handlers(session)
-        shown = handlers[:HANDLERS_IN_LIST_MAX]
-        lines = format_html_join("", "{}", ((_handler_line(name, version),) for name, version in shown))
-        rest = len(handlers) - len(shown)
+        first_handlers = handlers[:HANDLERS_IN_LIST_MAX]
+        lines = format_html_join("", "{}", ((_handler_line(name, version),) for name, version in first_handlers))
+        rest = len(handlers) - len(first_handlers)
         more = ngettext("and %(count)s more handler", "and %(count)s more handlers", rest) % {"count": rest}
         return _with_note(lines, more if rest else "")
 
@@ -333,7 +337,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         # Filtering by queue and state lets the query use the claim index, however many tasks are queued.
         owned = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED), session_id=target.session_id)
         owned_ids = sorted(owned.values_list("pk", flat=True))  # at most the worker's capacity
-        shown = Task.objects.filter(pk__in=owned_ids[:OWNED_SHOWN_MAX]).order_by("pk").prefetch_related("handler")
+        first_tasks = Task.objects.filter(pk__in=owned_ids[:OWNED_SHOWN_MAX]).order_by("pk").prefetch_related("handler")
         return {
             "heading": target.worker_name,
             "status": self.status(target),
@@ -345,7 +349,9 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
             # Pairs of an owned task and a preview of its call, which is built from the start of its payload.
-            "held": calls.with_calls(calls.with_payload_start(shown, may_read=operator.may(rights.Right.READ_PAYLOAD))),
+            "held": calls.with_calls(
+                calls.with_payload_start(first_tasks, may_read=operator.may(rights.Right.READ_PAYLOAD))
+            ),
             "unknown_count": sum(task.session_id == target.pk for task in unknown_tasks(target.namespace_id)),
             "held_count": len(owned_ids),
             "last_sign": self.last_sign(target),

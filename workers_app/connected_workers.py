@@ -73,8 +73,8 @@ def silent_workers(tenants: Tenants = None) -> AttentionSummary:
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
     silent = filter_by_tenants(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)
-    found = silent.values_list("namespace__application__name").annotate(Count("pk"), Min("seen_at"))
-    most_first = sorted(map(_Silent._make, found), key=lambda row: (-row.sessions, row.application))
+    rows = silent.values_list("namespace__application__name").annotate(Count("pk"), Min("seen_at"))
+    most_first = sorted(map(_Silent._make, rows), key=lambda row: (-row.sessions, row.application))
     return AttentionSummary(
         sum(row.sessions for row in most_first),
         min((from_datetime(row.since) for row in most_first), default=None),
@@ -87,20 +87,20 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
     busy = filter_by_tenants(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
     queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:
-        waiting = [_waiting_handlers(tx, queue) for queue in queues]
-    handlers = Handler.objects.in_bulk({ref for refs in waiting for ref in refs})
+        handler_ids_per_queue = [_waiting_handlers(tx, queue) for queue in queues]
+    handlers = Handler.objects.in_bulk({ref for refs in handler_ids_per_queue for ref in refs})
     workers = connected_workers(*{queue.namespace_id for queue in queues})
     paused = set(HandlerPause.objects.values_list("namespace_id", "handler")) if handlers else set()
-    found = []
-    for queue, refs in zip(queues, waiting, strict=True):
+    labels = []
+    for queue, refs in zip(queues, handler_ids_per_queue, strict=True):
         can_run = {pair for worker in workers if queue.pk in worker.queue_ids for pair in worker.handlers}
         for ref in refs:
             handler = handlers[ref]
             is_paused = (handler.namespace_id, handler.handler) in paused
             if not is_paused and (handler.handler, handler.handler_version) not in can_run:
-                found.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
+                labels.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
     # The summary has a count, no time for the oldest item, and the names to show.
-    return AttentionSummary(len(found), None, tuple(found))
+    return AttentionSummary(len(labels), None, tuple(labels))
 
 
 def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:

@@ -96,7 +96,7 @@ class EventTail:
 
     def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
         """Returns the hints for the events that `read` has returned. An event that was read before is skipped."""
-        found: list[Hint] = []
+        hints: list[Hint] = []
         for event in events:
             if event.event_id in self._seen:
                 continue
@@ -105,17 +105,17 @@ class EventTail:
                 self._seen.popitem(last=False)
             # Cancellations and revocations are published even for local commits. A connection ignores duplicates.
             if event.type == EventType.CANCEL_REQUESTED:
-                found.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
+                hints.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
             if event.state in (TaskState.CANCELED, TaskState.EXPIRED):
-                found.append(_hint(HintKind.ATTEMPT_REVOKED, event, detail=event.state))
+                hints.append(_hint(HintKind.ATTEMPT_REVOKED, event, detail=event.state))
             if self._is_own(event):
                 continue
-            found.append(_hint(HintKind.TASK_CHANGED, event))
+            hints.append(_hint(HintKind.TASK_CHANGED, event))
             if event.ready_handler_ref is not None:
-                found.append(_hint(HintKind.WORK_ADDED, event))
+                hints.append(_hint(HintKind.WORK_ADDED, event))
             if event.state in _FREES_PERMITS and event.type != EventType.ACCEPTED:
-                found.append(_hint(HintKind.PERMIT_FREED, event))
-        return found
+                hints.append(_hint(HintKind.PERMIT_FREED, event))
+        return hints
 
     def _is_own(self, event: TailEvent) -> bool:
         """Whether this process has recently committed the change that the event records."""

@@ -279,13 +279,13 @@ class WorkersHub:
             candidates = [] if connection is None else _sessions_of([connection])
         else:
             candidates = self._in_namespace(hint.namespace_id)
-        found = []
+        owners = []
         for session in candidates:
             attempt = session.owned.get(hint.attempt_id) or session.owned.of_task(hint.task_id)
             # A hint that names an attempt must not affect another attempt of the same task.
             if attempt is not None and (hint.attempt_id in ("", attempt.attempt_id)):
-                found.append((session, attempt.attempt_id))
-        return found
+                owners.append((session, attempt.attempt_id))
+        return owners
 
     # -- Timers
 
@@ -334,11 +334,11 @@ class WorkersHub:
 
     async def _follow_events(self, now_us: int) -> None:
         """Reads other servers' events (`event_tail.py`), and passes them on as hints."""
-        skipped: set[str] = set()
+        skipped_queues: set[str] = set()
         interest = None
         if self._tail.is_busy:
-            skipped = self._queues_to_skip()
-            interest = self._interest(skipped)
+            skipped_queues = self._queues_to_skip()
+            interest = self._interest(skipped_queues)
         events = await self.watch_pool.run(lambda: self._tail.read(now_us, interest))
         hints = self._tail.to_hints(events)
         if hints:
@@ -347,10 +347,10 @@ class WorkersHub:
             # Tell the other subscribers, such as long polls. `_on_local_hint` would record it as a local commit.
             self._relay.dispatch(hint, exclude=self._on_local_hint)
             self._handle_hint(hint)
-        if skipped:
+        if skipped_queues:
             # The events of these queues were not read, and one may have added a task just as the backlog ended.
             # Assuming that there is work costs at most one claim.
-            self.dispatcher.work_found(skipped)
+            self.dispatcher.work_found(skipped_queues)
 
     def _queues_to_skip(self) -> set[str]:
         """Returns the queues for which this server needs no events about new tasks, because they have a backlog."""
@@ -404,11 +404,13 @@ class WorkersHub:
         mark_seen = self._watch_count % session_checks.SEEN_EVERY_SECONDS == 0
         # Without a worker that answers inquiries, the only reason to look for due ones is to close those that nobody
         # can answer. For that, every few checks are enough.
-        inquiries = (
+        looks_for_inquiries = (
             mark_seen or self._just_closed_inquiries or any(session.inquiries.is_enabled for session in sessions)
         )
         return await self.watch_pool.run(
-            lambda: session_checks.watch(connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
+            lambda: session_checks.watch(
+                connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=looks_for_inquiries
+            )
         )
 
     def _catch_up_on_events(self, newest_event_id: str) -> None:

@@ -61,12 +61,12 @@ def lost_leases(session_ids: Collection[str]) -> dict[str, int]:
     """
     if not session_ids:
         return {}
-    wanted = sorted(session_ids)
+    sorted_ids = sorted(session_ids)
     with reading() as tx:
         rows = tx.rows(
             "SELECT session_id, COUNT(*) FROM (SELECT session_id, state FROM orbit_attempt"  # noqa: S608
             f" ORDER BY attempt_id DESC LIMIT {ATTEMPTS_SCANNED_MAX}) newest"
-            f" WHERE state = %s AND session_id IN ({dialect.placeholders(wanted)}) GROUP BY session_id",
-            [AttemptState.LOST.value, *wanted],
+            f" WHERE state = %s AND session_id IN ({dialect.placeholders(sorted_ids)}) GROUP BY session_id",
+            [AttemptState.LOST.value, *sorted_ids],
         )
     return {session_id: int(count) for session_id, count in rows}

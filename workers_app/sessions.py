@@ -60,7 +60,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
 
     def run(tx: Tx) -> OpenedSession:
         _authorise(reload_principal(tx, principal.credential_id), hello.queue_ids)
-        announced = {
+        columns = {
             "worker_name": hello.worker_name,
             "sdk": hello.sdk,
             "capacity": hello.capacity,
@@ -88,10 +88,10 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             owned = held_by_session(tx, session_id, old_and_new_queues)
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
             if owned or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
-                WorkerSession.objects.filter(pk=session_id).update(**announced)
+                WorkerSession.objects.filter(pk=session_id).update(**columns)
                 resumed = session_id == hello.session_id
                 return OpenedSession(session_id, resumed, capabilities, owned, tx.now_us)
-        WorkerSession.objects.create(session_id=new_id, opened_at=to_datetime(tx.now_us), **owner, **announced)
+        WorkerSession.objects.create(session_id=new_id, opened_at=to_datetime(tx.now_us), **owner, **columns)
         return OpenedSession(new_id, False, capabilities, (), tx.now_us)
 
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
@@ -142,21 +142,21 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[At
     session = WorkerSession.objects.filter(pk=session_id)
 
     def run(tx: Tx) -> bool:
-        closed = session.filter(connection_id=connection_id).update(connection_id=None, disconnected_at=tx.now_us)
+        closed_rows = session.filter(connection_id=connection_id).update(connection_id=None, disconnected_at=tx.now_us)
         to_release = unstarted
-        if unstarted and not closed:
-            resumed = session.select_for_update().first()
-            if resumed is not None:
+        if unstarted and not closed_rows:
+            resumed_session = session.select_for_update().first()
+            if resumed_session is not None:
                 # The old connection's server keeps claiming for it until it detects the takeover, up to a second later.
                 # Ids are ordered by time, so this id separates those reservations from the ones in the `welcome`.
-                first_id_after_resume = ids.id_floor(from_datetime(resumed.connected_at))
+                first_id_after_resume = ids.id_floor(from_datetime(resumed_session.connected_at))
                 to_release = [ref for ref in unstarted if ref.attempt_id >= first_id_after_resume]
         if to_release:
             ledger = Ledger(tx)
             release_in(ledger, to_release, wait=True)
             ledger.flush()
             crash_points.point("release.before_commit")
-        return closed == 1
+        return closed_rows == 1
 
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
@@ -168,8 +168,8 @@ def prune() -> int:
     """
 
     def run(tx: Tx) -> int:
-        silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - DEAD_AFTER_SECONDS * US_PER_SECOND)
-        silent.filter(connection_id__isnull=False).update(connection_id=None, disconnected_at=F("seen_at"))
+        without_heartbeat = WorkerSession.objects.filter(seen_at__lt=tx.now_us - DEAD_AFTER_SECONDS * US_PER_SECOND)
+        without_heartbeat.filter(connection_id__isnull=False).update(connection_id=None, disconnected_at=F("seen_at"))
         old = WorkerSession.objects.filter(disconnected_at__lt=tx.now_us - PRUNE_AFTER_SECONDS * US_PER_SECOND)
         batch = list(old.order_by("disconnected_at").values_list("pk", flat=True)[:PRUNE_BATCH])
         return WorkerSession.objects.filter(pk__in=batch, disconnected_at__isnull=False).delete()[0]

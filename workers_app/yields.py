@@ -83,9 +83,9 @@ class Yields:
         refs = [attempt.as_ref(claimant.namespace_id) for attempt in reversed(unstarted)]  # oldest first
         free_urgent_slots = session.offers.free_urgent_slots
         limit = min(len(refs), settings.ORBIT.claim_batch)
-        urgent = urgent_limit(free_urgent_slots, [attempt.priority for attempt in unstarted])
+        urgent_tasks_max = urgent_limit(free_urgent_slots, [attempt.priority for attempt in unstarted])
         # This describes the waiting tasks to compare with the reservations. The check does not claim them.
-        request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent)
+        request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent_tasks_max)
         yielded = await self._pool.run(
             lambda: yields.yield_reservations(request, refs, free_urgent_slots=free_urgent_slots),
             key=claimant.application_id,

@@ -76,8 +76,8 @@ def drain() -> Tallies:
     """Returns the counts since the last call, and resets them."""
     global _tallies
     with _lock:
-        found, _tallies = _tallies, {}
-    return found
+        tallies, _tallies = _tallies, {}
+    return tallies
 
 
 def restore(tallies: Tallies) -> None:

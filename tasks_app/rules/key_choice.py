@@ -177,19 +177,21 @@ def demand(tiers: Mapping[int, Sequence[Contender]], *, limit: int, urgent_limit
 
     Take 5 slots and 3 idle keys of equal weight. Each key can get at most 3 slots, because its two rivals get one each.
     """
-    most: dict[tuple[Key, int], int] = {}
-    seen: set[Key] = set()
-    taken = 0  # at least this many slots go to the tiers before
+    tasks_max: dict[tuple[Key, int], int] = {}
+    keys_of_earlier_tiers: set[Key] = set()
+    slots_of_earlier_tiers = 0  # a lower bound
     for tier, contenders in sorted(tiers.items()):
         tier_limit = min(limit, urgent_limit) if tier < 0 else limit
-        room = max(0, tier_limit - taken)
+        room = max(0, tier_limit - slots_of_earlier_tiers)
         # The rank of a key that may have been served in an earlier tier is unknown, so it does not count as a rival.
-        rivals = sorted(_rank(contender) for contender in contenders if contender.key not in seen)
+        rivals = sorted(_rank(contender) for contender in contenders if contender.key not in keys_of_earlier_tiers)
         for contender in contenders:
-            most[contender.key, tier] = _most_tasks(contender, rivals, room, is_rival=contender.key not in seen)
-        taken += min(room, len(rivals))
-        seen.update(contender.key for contender in contenders)
-    return most
+            tasks_max[contender.key, tier] = _most_tasks(
+                contender, rivals, room, is_rival=contender.key not in keys_of_earlier_tiers
+            )
+        slots_of_earlier_tiers += min(room, len(rivals))
+        keys_of_earlier_tiers.update(contender.key for contender in contenders)
+    return tasks_max
 
 
 class _Rank(NamedTuple):

@@ -346,17 +346,22 @@ def _read_retry(fields: Fields | None) -> RetryPolicy:
     if fields is None:
         return NEVER
     mode = fields.required_string("mode")
-    given = {}
+    numbers = {}
     for name in _RETRY_OPTIONAL:
         number = fields.integer(name)
         if number is not None:
-            given[name] = number
+            numbers[name] = number
     # ON_REQUEST has the same defaults as SAFE.
-    filled = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**given)
+    with_defaults = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**numbers)
     # Under NEVER, a given `max_attempts` is kept, so that `_check_retry` can refuse any value but 1.
-    attempts = given.get("max_attempts", filled.max_attempts)
+    attempts = numbers.get("max_attempts", with_defaults.max_attempts)
     return RetryPolicy(
-        mode, attempts, filled.initial_backoff_ms, filled.max_backoff_ms, filled.multiplier, written=fields.names()
+        mode,
+        attempts,
+        with_defaults.initial_backoff_ms,
+        with_defaults.max_backoff_ms,
+        with_defaults.multiplier,
+        written=fields.names(),
     )
 
 

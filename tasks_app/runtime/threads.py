@@ -167,14 +167,14 @@ class BoundedPool:
 
     def _serve(self, inbox: _Inbox) -> None:
         """Runs in each thread: performs the jobs that arrive in its inbox, until it gets None."""
-        while (taken := inbox.get()) is not None:
-            job, queue = taken
+        while (assignment := inbox.get()) is not None:
+            job, queue = assignment
             began = time.thread_time()
             if job.future.set_running_or_notify_cancel():
                 # Count the job's database connection against its key's share of the connection pool.
                 borrow_for(self.name if queue.key is None else queue.key)
                 _perform(job)
-            del taken, job  # a thread that waits must not keep the last result alive
+            del assignment, job  # a thread that waits must not keep the last result alive
             if self._billed_as is not None:
                 self._load.processor_times.append((queue.key, self._billed_as, time.thread_time() - began))
             with self._lock:

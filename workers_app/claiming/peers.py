@@ -58,9 +58,9 @@ class Peers:
         peers = [worker for worker in workers.values() if _can_replace(worker, own, queue_ids)]
         if not peers:
             return None
-        served = {queue_id for peer in peers for queue_id in peer.queue_ids}
+        queues_of_peers = {queue_id for peer in peers for queue_id in peer.queue_ids}
         total_capacity = own.capacity + sum(peer.capacity for peer in peers)
-        counts = _count_tasks(tx, served, queue_ids, waiting_max=total_capacity)
+        counts = _count_tasks(tx, queues_of_peers, queue_ids, waiting_max=total_capacity)
         # Slots that a peer keeps for normal priorities cannot take every task, so they are not counted.
         slots = [Slots(counts[peer.session_id], peer.capacity - peer.normal_reserved_slots) for peer in peers]
         return Demand(counts[None], slots)

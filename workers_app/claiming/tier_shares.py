@@ -89,10 +89,10 @@ def _share_tier(
 
     Returns the number of tasks to take from each queue, in the order of the queues' first picks, and the new credits.
     """
-    left = dict(available)
+    candidates_left = dict(available)
     credit = dict(credits)
-    taken: dict[str, int] = {}
-    competing = _competing(left, credit)
+    picks: dict[str, int] = {}
+    competing = _competing(candidates_left, credit)
     total_weight = sum(weights[queue] for queue in competing)
     credit_max = total_weight
     targets = {queue: limit * weights[queue] // total_weight for queue in competing}
@@ -100,22 +100,22 @@ def _share_tier(
     for _ in range(limit):
         if not competing:
             break
-        unserved = [queue for queue in competing if queue not in taken]
-        below_target = [queue for queue in competing if taken.get(queue, 0) < targets[queue]]
+        unserved = [queue for queue in competing if queue not in picks]
+        below_target = [queue for queue in competing if picks.get(queue, 0) < targets[queue]]
         eligible = unserved or below_target or competing  # the stages 1, 2 and 3
         for queue in competing:
             credit[queue] += weights[queue]
         winner = min(eligible, key=lambda queue: (-credit[queue], queue))
         credit[winner] -= total_weight
-        taken[winner] = taken.get(winner, 0) + 1
-        left[winner] -= 1
-        if left[winner] == 0 and sum(taken.values()) < limit:
+        picks[winner] = picks.get(winner, 0) + 1
+        candidates_left[winner] -= 1
+        if candidates_left[winner] == 0 and sum(picks.values()) < limit:
             # The winner has no more candidates in this tier, so it stops competing.
-            competing = _competing(left, credit)
+            competing = _competing(candidates_left, credit)
             total_weight = sum(weights[queue] for queue in competing)
     for queue in competing:
         credit[queue] = max(-credit_max, min(credit_max, credit[queue]))
-    return taken, credit
+    return picks, credit
 
 
 def _competing(left: Mapping[str, int], credit: dict[str, int]) -> list[str]:

@@ -109,11 +109,11 @@ class CommitQueues:
         finishes = [item for item in items if isinstance(item, FinishItem)]
         successor_queues = {item.successor_queue_id for item in finishes if item.successor_queue_id}
         finishes_by_connection = Counter(item.connection_id for item in finishes)
-        combined = self._combined_claim(finishes_by_connection, successor_queues)
+        lent_claim = self._combined_claim(finishes_by_connection, successor_queues)
         # `run_cycle` commits the items, and the claim if there is one, in one transaction.
-        if combined is None:
+        if lent_claim is None:
             return await pool.run(lambda: run_cycle(_with_tasks(items)).results, key=key)
-        request, outcome_future = combined
+        request, outcome_future = lent_claim
         outcome: ClaimOutcome | None = None
         try:
             results, outcome = await pool.run(lambda: run_cycle(_with_tasks(items), request), key=key)

@@ -99,8 +99,8 @@ class Offers:
     def request_tasks(self) -> None:
         """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
         # A worker that has not read its earlier offers gets no more.
-        wanted = 0 if self._unsent else self.capacity.worth_claiming(len(self._owned))
-        self._dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
+        task_count = 0 if self._unsent else self.capacity.worth_claiming(len(self._owned))
+        self._dispatcher.want(self.connection_id, task_count, urgent_capacity=self.free_urgent_slots)
 
     def capacity_after(self, ended: int) -> int:
         """The number of tasks to claim in the transaction that finishes `ended` attempts.

@@ -149,7 +149,7 @@ class OwnedAttempts:
 
         The timer of a dropped attempt is discarded, and that of a lease that was renewed is set again.
         """
-        found = []
+        expiries = []
         while self._expiries and self._expiries[0][0] <= now_us:
             _, _, attempt_id, reason = heapq.heappop(self._expiries)
             attempt = self._attempts.get(attempt_id)
@@ -158,8 +158,8 @@ class OwnedAttempts:
             if reason is RevokeReason.LEASE_LOST and attempt.lease_until > now_us:
                 self._watch(attempt.lease_until, attempt, RevokeReason.LEASE_LOST)
             else:
-                found.append((attempt_id, reason))
-        return found
+                expiries.append((attempt_id, reason))
+        return expiries
 
     def _watch_limits(self, attempt: OwnedAttempt) -> None:
         if attempt.deadline_at is not None:

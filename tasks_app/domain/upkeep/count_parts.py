@@ -43,9 +43,11 @@ class PartUpkeep:
 
     def step(self) -> None:
         """Folds the parts that are due. Then opens parts for the queues that this server changed without one."""
-        written = count_parts.this_process.take_written()  # the queues whose counts it changed since the last step
-        without_part = [queue_id for queue_id in written if queue_id not in count_parts.this_process.parts]
-        self._fold_if_worth_checking(has_written_parts=len(without_part) < len(written))
+        changed_queues = (
+            count_parts.this_process.take_written()
+        )  # the queues whose counts it changed since the last step
+        without_part = [queue_id for queue_id in changed_queues if queue_id not in count_parts.this_process.parts]
+        self._fold_if_worth_checking(has_written_parts=len(without_part) < len(changed_queues))
         if without_part:
             self._open_parts(without_part)
 
@@ -70,10 +72,10 @@ class PartUpkeep:
         closed instead.
         """
         with reading() as tx:
-            found = tx.rows(*self._queues_with_parts)
-        self._has_seen_parts = bool(found)
+            queue_rows = tx.rows(*self._queues_with_parts)
+        self._has_seen_parts = bool(queue_rows)
         to_close, to_fold = [], []
-        for application_id, queue_id, needs_recount, is_due in found:
+        for application_id, queue_id, needs_recount, is_due in queue_rows:
             if needs_recount:
                 to_close.append((application_id, queue_id))
             elif is_due:

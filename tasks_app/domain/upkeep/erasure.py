@@ -43,22 +43,22 @@ def _check(tx: Tx, erasure: Erasure) -> None:
     The task is read without a lock, because a claim would skip a locked task.
     """
     task = _find(erasure.task_id)
-    pending = Erasure.objects.filter(pk=erasure.task_id)
+    erasure_row = Erasure.objects.filter(pk=erasure.task_id)
     if task is None or task.erased_at is not None:
-        pending.delete()
+        erasure_row.delete()
         return
     _mark_replay_and_children(tx, task)
     if _needs_payload(tx, task):
         now = to_datetime(tx.now_us)
         pause = timedelta(seconds=seconds_to_next_check(now - task.updated_at))
         # If the task has ended since it was read, the ledger has changed `due_at`, and that time must be kept.
-        pending.filter(due_at=erasure.due_at).update(due_at=now + pause)
+        erasure_row.filter(due_at=erasure.due_at).update(due_at=now + pause)
         return
     # The task may need its payload again if it has changed since it was read, for example if its replay was undone.
     unchanged = Task.objects.filter(pk=task.pk, revision=task.revision)
     if unchanged.update(payload="null", error=_code_only(task.error), erased_at=tx.now_us):
         _erase_reports(task)
-        pending.delete()
+        erasure_row.delete()
         if task.replayed_from is not None:  # The original has kept its payload for as long as this replay could run.
             Erasure.objects.filter(pk=task.replayed_from).update(due_at=tx.now_us)
 

@@ -172,8 +172,8 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
     """
     ready = _tasks().filter(queue_id=queue_id, state=TaskState.READY, fairness_key__gt=after).order_by("fairness_key")
     tasks = list(ready.values_list("fairness_key", "lane", "handler_id", "tier")[:PAGE_ROWS])
-    stored = KeyBacklog.objects.filter(queue_id=queue_id, fairness_key__gt=after).order_by("fairness_key")
-    stored_keys = list(stored.values_list("fairness_key", flat=True)[:PAGE_ROWS])
+    backlog_rows = KeyBacklog.objects.filter(queue_id=queue_id, fairness_key__gt=after).order_by("fairness_key")
+    stored_keys = list(backlog_rows.values_list("fairness_key", flat=True)[:PAGE_ROWS])
 
     task_keys = [str(key) for key, *_ in tasks]
     # If a read was cut off, the page ends there, so that both reads cover the same keys.
@@ -206,10 +206,10 @@ def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
                 (sql.format("handler_ref = %s AND tier > %s"), [*base, group.handler_ref, group.tier]),
                 (sql.format("handler_ref > %s"), [*base, group.handler_ref]),
             )
-            found = next_tier or next_handler
-            if not found:
+            rows = next_tier or next_handler
+            if not rows:
                 break
-            group = Group._make(found[0])
+            group = Group._make(rows[0])
             yield group
 
 

@@ -156,20 +156,20 @@ def observe_if_due() -> bool:
     The row's `due_at` also serves as a lease. A node moves it ahead when it begins, so that the others find nothing
     due. It stores its result only if `due_at` is unchanged, because otherwise another node has taken over.
     """
-    lease_until, stored = run_transaction(_take_lease)
+    lease_until, previous_json = run_transaction(_take_lease)
     if lease_until is None:
         return False
-    before = _EMPTY if stored is None else _parsed(stored)
-    found = _observe(before)
-    pause = max(INTERVAL_SECONDS, PAUSE_RATIO * found.seconds)
-    data = json.dumps(asdict(found), separators=(",", ":"))
+    before = _EMPTY if previous_json is None else _parsed(previous_json)
+    observation = _observe(before)
+    pause = max(INTERVAL_SECONDS, PAUSE_RATIO * observation.seconds)
+    data = json.dumps(asdict(observation), separators=(",", ":"))
     next_due_at = run_transaction(lambda tx: _reschedule(tx, lease_until, pause, data=data))
     if next_due_at is None:
         return False
-    _log_starvation(_not_among(found.starving, before.starving), began=True)
-    _log_starvation(_not_among(before.starving, found.starving), began=False)
-    _log_lateness(before, found)
-    _log_new_drifts(before, found)
+    _log_starvation(_not_among(observation.starving, before.starving), began=True)
+    _log_starvation(_not_among(before.starving, observation.starving), began=False)
+    _log_lateness(before, observation)
+    _log_new_drifts(before, observation)
     return True
 
 
@@ -218,10 +218,10 @@ def _lateness_in(observation: Observation) -> StoredSummary | None:
 
 
 def _log_lateness(before: Observation, now: Observation) -> None:
-    was, late = _lateness_in(before), _lateness_in(now)
-    if late is not None and was is None:
-        telemetry.lateness_began(late.names, late.count, round(late.oldest_seconds, 1))
-    if late is None and was is not None:
+    late_before, late_now = _lateness_in(before), _lateness_in(now)
+    if late_now is not None and late_before is None:
+        telemetry.lateness_began(late_now.names, late_now.count, round(late_now.oldest_seconds, 1))
+    if late_now is None and late_before is not None:
         telemetry.lateness_ended()
 
 
@@ -291,7 +291,7 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
 def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
     """The tiers, and for each queue that was too long to be counted to its end, how many tasks were left out."""
     rows_left = ROWS_MAX
-    found: list[Tier] = []
+    all_tiers: list[Tier] = []
     uncounted: dict[str, int] = {}
     # `queues` is sorted longest first. The short ones are counted first, so that a long one cannot use up `ROWS_MAX`.
     for queue in reversed(queues):
@@ -302,21 +302,21 @@ def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, i
         if is_too_long:
             uncounted[queue.queue_id] = max(0, queue.unfinished - queue.running - sum(tier.waiting for tier in tiers))
         rows_left = max(1, rows_left - queue.unfinished)
-        found += tiers
-    return found, uncounted
+        all_tiers += tiers
+    return all_tiers, uncounted
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
     """Returns the queues with their counts of tasks that are not due. Like `_tiers`, it counts short queues first."""
     rows_left = ROWS_MAX
-    found = []
+    shortest_first = []
     for queue in reversed(queues):
         delayed = backing_off = 0
         if queue.unfinished:
             delayed, backing_off = statistics.scheduled(tx, queue.queue_id, rows_max=rows_left)
         rows_left = max(1, rows_left - delayed - backing_off)
-        found.append(replace(queue, delayed=delayed, backing_off=backing_off))
-    return found[::-1]
+        shortest_first.append(replace(queue, delayed=delayed, backing_off=backing_off))
+    return shortest_first[::-1]
 
 
 def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> list[QueueLoad]:
@@ -344,23 +344,23 @@ def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> lis
 
 def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
     """Returns the tiers of the named queues, followed by the sum of the other queues' tiers for each priority."""
-    found = [tier for tier in tiers if tier.queue_id in named]
+    reported_tiers = [tier for tier in tiers if tier.queue_id in named]
     rest = [tier for tier in tiers if tier.queue_id not in named]
     for priority in sorted({tier.priority for tier in rest}, reverse=True):
         same = [tier for tier in rest if tier.priority == priority]
         oldest = max(same, key=lambda tier: tier.oldest_seconds)
         waiting = sum(tier.waiting for tier in same)
         is_starving = any(tier.is_starving for tier in same)
-        found.append(Tier("", OTHER, OTHER, OTHER, priority, waiting, oldest.oldest_seconds, is_starving))
-    return tuple(found)
+        reported_tiers.append(Tier("", OTHER, OTHER, OTHER, priority, waiting, oldest.oldest_seconds, is_starving))
+    return tuple(reported_tiers)
 
 
 def _applications() -> tuple[ApplicationLoad, ...]:
     """Returns the counts of the busiest applications, followed by the sum of all others."""
     busiest = Application.objects.order_by("-running", "-unfinished", "application_id")
-    found = [ApplicationLoad(*row) for row in busiest.values_list("name", "unfinished", "running")]
-    named = {load.name: load for load in found[:APPLICATIONS_NAMED] if load.name != OTHER}
-    if rest := [load for load in found if load.name not in named]:
+    loads = [ApplicationLoad(*row) for row in busiest.values_list("name", "unfinished", "running")]
+    named = {load.name: load for load in loads[:APPLICATIONS_NAMED] if load.name != OTHER}
+    if rest := [load for load in loads if load.name not in named]:
         named[OTHER] = ApplicationLoad(OTHER, sum(load.unfinished for load in rest), sum(load.running for load in rest))
     return tuple(named.values())
 
@@ -377,9 +377,9 @@ def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
     queue_ids = list(queues.values_list("queue_id", flat=True)[:DRIFT_QUEUES])
     drifts = [drift for drift in before.drifts if drift.queue_id not in queue_ids]
     for queue_id in queue_ids:
-        if found := checks.drift_of(tx, "queue", queue_id):
-            off = {column: abs(stored - found.counted[column]) for column, stored in found.stored.items()}
-            drifts.append(Drift(queue_id, **off))
+        if counters := checks.drift_of(tx, "queue", queue_id):
+            differences = {column: abs(stored - counters.counted[column]) for column, stored in counters.stored.items()}
+            drifts.append(Drift(queue_id, **differences))
     drift_after = queue_ids[-1] if len(queue_ids) == DRIFT_QUEUES else ""
     return tuple(drifts), drift_after
 

@@ -68,20 +68,20 @@ def _require_stopped_nodes() -> None:
 def _require_no_strict_settings(namespace_id: str) -> None:
     """Raises FailedPrecondition if a queue or a schedule has a setting that AGED does not allow."""
     queues = Queue.objects.filter(namespace_id=namespace_id, deleted_at=None)
-    found = [
+    obstacles = [
         f"the queue {queue.name} has a weight, default_priority or retry_priority"
         for queue in queues.exclude(weight=1, default_priority=None, retry_priority=RetryPriority.KEEP)
     ]
     versions = PlanVersion.objects.filter(
         plan__namespace_id=namespace_id, plan__deleted_at=None, plan__removed=False, version=F("plan__active_version")
     )
-    found += [
+    obstacles += [
         f"the schedule {name} has a negative priority"
         for name, definition in versions.values_list("plan__name", "definition")
         if (stored_definition(definition).task.priority or 0) < 0
     ]
-    if found:
-        raise FailedPrecondition(f"change these first, because only STRICT allows them: {'; '.join(sorted(found))}")
+    if obstacles:
+        raise FailedPrecondition(f"change these first, because only STRICT allows them: {'; '.join(sorted(obstacles))}")
 
 
 def _reorder(tx: Tx, queue_id: str, policy: Policy) -> None:

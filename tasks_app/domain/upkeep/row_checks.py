@@ -99,10 +99,10 @@ def ownership() -> Iterator[Finding]:
         " WHERE t.task_id > %s AND t.task_id <= %s"
     )
     # The columns after the task's id are pairs: the actual owner, and the expected one.
-    owned = ("application", "queue", "queue's application", "handler", "resource key")
+    labels = ("application", "queue", "queue's application", "handler", "resource key")
     for task_id, *owners, replay_id, original_of_replay in rows:
-        found_and_wanted = zip(owned, owners[::2], owners[1::2], strict=True)
-        if wrong := [what for what, found, wanted in found_and_wanted if found != wanted]:
+        comparisons = zip(labels, owners[::2], owners[1::2], strict=True)
+        if wrong := [what for what, actual, expected in comparisons if actual != expected]:
             yield Finding("ownership", f"task {task_id}", f"does not match its namespace in: {', '.join(wrong)}")
         # `original_of_replay` is NULL if retention has deleted the replay, which is no fault.
         if replay_id is not None and original_of_replay is not None and original_of_replay != task_id:
@@ -252,9 +252,11 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
         rows = tx.rows(tx.dialect.union_all(selects), [ref, queue_id, handler_ref] * 2)
     if len(rows) < 2:
         return None
-    last_open, first_held = sorted(map(_Waiter._make, rows), key=attrgetter("lane"))  # KEYED sorts before HELD.
-    if first_held.claim_order < last_open.claim_order and first_held.recheck_at is None:
-        return f"task {first_held.task_id} is held although it comes before task {last_open.task_id}, which is not"
+    last_claimable, first_blocked = sorted(map(_Waiter._make, rows), key=attrgetter("lane"))  # KEYED sorts before HELD.
+    if first_blocked.claim_order < last_claimable.claim_order and first_blocked.recheck_at is None:
+        return (
+            f"task {first_blocked.task_id} is held although it comes before task {last_claimable.task_id}, which is not"
+        )
     return None
 
 

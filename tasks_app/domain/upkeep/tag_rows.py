@@ -60,10 +60,10 @@ def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, boo
     # of its tag, one for the later tags of its namespace, and one for the later namespaces.
     # Each query fixes the first `equal` columns of `_KEY`, and requires the next column to be greater.
     equal_column_counts = list(reversed(range(len(_KEY)))) if after else [0]
-    for equal in equal_column_counts:
-        where = "".join(f" AND {column} = %s" for column in _KEY[:equal]) + f" AND {_KEY[equal]} > %s"
-        sql = f"{select}{where} ORDER BY {', '.join(_KEY[equal:])} LIMIT {BATCH_ROWS - len(rows)}"
-        values = after[: equal + 1] if after else [""]  # "" is below every namespace ID.
+    for equal_count in equal_column_counts:
+        where = "".join(f" AND {column} = %s" for column in _KEY[:equal_count]) + f" AND {_KEY[equal_count]} > %s"
+        sql = f"{select}{where} ORDER BY {', '.join(_KEY[equal_count:])} LIMIT {BATCH_ROWS - len(rows)}"
+        values = after[: equal_count + 1] if after else [""]  # "" is below every namespace ID.
         rows += tx.rows(sql, values)
     return rows
 

@@ -224,9 +224,9 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
     principal = operator_of(hook.namespace_id)  # It may read the events of every queue.
     while not is_last:
         page = read_feed(principal, after=position, limit=PAGE_EVENTS, since=instants.from_datetime(hook.since))
-        wanted = [event for event in page.events if _is_wanted(hook, event)]
-        facts = _facts_by_task(wanted)
-        for event in wanted:
+        events_to_send = [event for event in page.events if _is_wanted(hook, event)]
+        facts = _facts_by_task(events_to_send)
+        for event in events_to_send:
             data = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
             about_task = facts.get(event.task_id, {}) | _facts_when_unknown(event)
             about_task["result_id"] = result_id_of(event.task_id)

@@ -145,8 +145,9 @@ def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, A
     allowed(operator, Right.MANAGE_WEBHOOKS, hook)  # Raises if the operator may not manage this webhook.
 
     def run(tx: Tx) -> None:
-        found = Webhook.objects.filter(webhook_id=hook.webhook_id)
-        if not (found.delete()[0] if columns is None else found.update(changed_at=tx.now_us, **columns)):
+        row = Webhook.objects.filter(webhook_id=hook.webhook_id)
+        changed_rows = row.delete()[0] if columns is None else row.update(changed_at=tx.now_us, **columns)
+        if not changed_rows:
             raise NotFound("no such webhook")
         audit.write(tx, operator.actor, action, "webhook", hook.webhook_id, namespace_id=hook.namespace_id, **more)
 

@@ -102,11 +102,11 @@ class Command(ServerCommand):
             self.stderr.write(f"warning: {warning}")
         with arguments.as_command_errors():
             # This creates the file first, then runs `bootstrap`, and returns the JSON members that it has written.
-            made = write_credential_file(options["output"], lambda: bootstrap(request, actor=ACTOR), actor=ACTOR)
+            members = write_credential_file(options["output"], lambda: bootstrap(request, actor=ACTOR), actor=ACTOR)
         self.stdout.write(
-            f"application {request.application}, namespace {request.namespace} ({made['policy']}),"
-            f" queues: {', '.join(sorted({*made['queues'], *request.queues})) or 'none yet'}\n"
-            f"credential {made['credential_id']} → {options['output']} (mode 0600)"
+            f"application {request.application}, namespace {request.namespace} ({members['policy']}),"
+            f" queues: {', '.join(sorted({*members['queues'], *request.queues})) or 'none yet'}\n"
+            f"credential {members['credential_id']} → {options['output']} (mode 0600)"
         )
 
 

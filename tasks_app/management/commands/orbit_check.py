@@ -76,8 +76,8 @@ class Command(ServerCommand):
         return by_check
 
     def _print_json(self, by_check: dict[str, list[Finding]], repaired: list[Finding]) -> None:
-        shown = {name: [_serialize(finding, repaired) for finding in findings] for name, findings in by_check.items()}
-        self.stdout.write(json.dumps(shown, indent=2))
+        report = {name: [_serialize(finding, repaired) for finding in findings] for name, findings in by_check.items()}
+        self.stdout.write(json.dumps(report, indent=2))
 
     def _print(self, name: str, findings: list[Finding]) -> None:
         faults = sum(not finding.is_note for finding in findings)

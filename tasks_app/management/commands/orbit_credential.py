@@ -136,21 +136,25 @@ def _issue(options: dict[str, Any]) -> str:
 
 
 def _list(options: dict[str, Any]) -> str:
-    found = Credential.objects.select_related("namespace__application").prefetch_related("queue_scope__queue")
+    matching = Credential.objects.select_related("namespace__application").prefetch_related("queue_scope__queue")
     for option, column in (("application", "namespace__application__name"), ("namespace", "namespace__name")):
         if options[option] is not None:
-            found = found.filter(**{column: options[option]})
+            matching = matching.filter(**{column: options[option]})
     with reading() as tx:
-        listed = [_serialize(credential, to_datetime(tx.now_us)) for credential in found.order_by("credential_id")]
+        descriptions = [
+            _serialize(credential, to_datetime(tx.now_us)) for credential in matching.order_by("credential_id")
+        ]
     if options["json"]:
-        return tables.as_json(listed)
-    return tables.table(HEADINGS, [_row(credential) for credential in listed])
+        return tables.as_json(descriptions)
+    return tables.table(HEADINGS, [_row(credential) for credential in descriptions])
 
 
 def _revoke(options: dict[str, Any]) -> str:
     credential_id = options["credential_id"]
-    done = run_transaction(lambda tx: revoke_credential(tx, credential_id, actor=ACTOR, reason=options["reason"]))
-    return f"credential {credential_id} {'is revoked' if done else 'was already revoked'}"
+    is_newly_revoked = run_transaction(
+        lambda tx: revoke_credential(tx, credential_id, actor=ACTOR, reason=options["reason"])
+    )
+    return f"credential {credential_id} {'is revoked' if is_newly_revoked else 'was already revoked'}"
 
 
 def _rotate(options: dict[str, Any]) -> str:

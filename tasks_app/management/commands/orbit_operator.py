@@ -79,8 +79,8 @@ def _change(options: dict[str, Any]) -> str:
         return f"{user.get_username()}: two-factor authentication {'disabled' if had_one else 'was not enabled'}"
     # The remaining verbs are `tie` and `untie`. `untie` has no applications, and an empty set lifts the restriction.
     names = options.get("application") or []
-    wanted = frozenset(applications.find(name).application_id for name in names)
-    rights.restrict_to_applications(user.pk, user.get_username(), wanted, actor=ACTOR)
+    application_ids = frozenset(applications.find(name).application_id for name in names)
+    rights.restrict_to_applications(user.pk, user.get_username(), application_ids, actor=ACTOR)
     return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"
 
 
@@ -100,8 +100,10 @@ def _table() -> str:
     for user in get_user_model().objects.filter(is_staff=True).order_by("username"):
         allowed_ids = rights.application_ids_of(user.pk)
         if allowed_ids is None:
-            shown = "every application"
+            applications_text = "every application"
         else:
-            shown = ", ".join(sorted(names.get(application_id, application_id) for application_id in allowed_ids))
-        rows.append((user.get_username(), shown))
+            applications_text = ", ".join(
+                sorted(names.get(application_id, application_id) for application_id in allowed_ids)
+            )
+        rows.append((user.get_username(), applications_text))
     return tables.table(("user", "applications"), rows)

@@ -39,8 +39,8 @@ def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         tx, "orbit_idempotency_record", "record_id", "idempotency_key, task_id", max(after, floor_id), cutoff, size
     )
     task_by_record = {record_id: task_id for record_id, key, task_id in rows if task_id and is_direct_key(key)}
-    deleted = _deleted_tasks(task_by_record.values(), above=floor_id)
-    expired_ids = [record_id for record_id, task_id in task_by_record.items() if task_id in deleted]
+    deleted_task_ids = _deleted_tasks(task_by_record.values(), above=floor_id)
+    expired_ids = [record_id for record_id, task_id in task_by_record.items() if task_id in deleted_task_ids]
     return Found(expired_ids, continue_after, needs_revisit=len(expired_ids) < len(task_by_record))
 
 
@@ -55,18 +55,20 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
     if days is None or not keys:
         return Release(days, [])
     records = _records_visible_to(principal, keys)
-    deleted = _deleted_tasks([record.task_id or "" for record in records], above=_floor_of_early_deletions(days))
-    released = [record for record in records if record.task_id in deleted]
-    generated_ids = sorted(record.pk for record in released if is_outbox_key(record.idempotency_key))
+    deleted_task_ids = _deleted_tasks(
+        [record.task_id or "" for record in records], above=_floor_of_early_deletions(days)
+    )
+    released_records = [record for record in records if record.task_id in deleted_task_ids]
+    generated_ids = sorted(record.pk for record in released_records if is_outbox_key(record.idempotency_key))
 
     def delete_records(tx: Tx) -> int:
-        short_history.note_deleted(max(deleted))
+        short_history.note_deleted(max(deleted_task_ids))
         where = f"record_id IN ({dialect.placeholders(generated_ids)})"
         return tx.execute(f"DELETE FROM orbit_idempotency_record WHERE {where}", generated_ids)
 
     if generated_ids and short_history.generated_key_days() is not None:
         telemetry.PRUNED.labels(kind=GENERATED_KEYS).inc(run_idempotent_transaction(delete_records))
-    return Release(days, [record.idempotency_key for record in released])
+    return Release(days, [record.idempotency_key for record in released_records])
 
 
 def _records_visible_to(principal: Principal, keys: Sequence[str]) -> list[IdempotencyRecord]:

@@ -68,8 +68,8 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
 def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int) -> list[str]:
     """Takes pairs of a row's ID and a task's ID, and returns the rows whose task ended before the cutoff or is gone."""
     tasks = with_ids(Task, [task_id for _, task_id in rows if task_id is not None]).exclude(finished_at__lt=cutoff)
-    kept = set(tasks.values_list("pk", flat=True))
-    return [row_id for row_id, task_id in rows if task_id not in kept]
+    unfinished_at_cutoff = set(tasks.values_list("pk", flat=True))
+    return [row_id for row_id, task_id in rows if task_id not in unfinished_at_cutoff]
 
 
 def find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Found:

@@ -67,9 +67,9 @@ def _needed_attention(task_ids: Collection[str]) -> set[str]:
     if not task_ids:
         return set()
     routine = Q(actor_kind__in=SUBMISSION_ACTORS, action__in=[*SUBMISSION_ACTIONS, Operation.TASK_SIGNAL])
-    handled = _audit_entries(task_ids).exclude(routine).values_list("object_id", flat=True)
+    with_operator_action = _audit_entries(task_ids).exclude(routine).values_list("object_id", flat=True)
     were_unknown = _events(task_ids).filter(state=TaskState.UNKNOWN).values_list("task_id", flat=True)
-    return {*handled, *were_unknown}
+    return {*with_operator_action, *were_unknown}
 
 
 def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) -> set[str]:
@@ -86,8 +86,10 @@ def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) ->
 def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> list[str]:
     """Returns the tasks whose parent has not succeeded before the cutoff. It may read their results again."""
     parents = with_ids(Task, set(parent_by_task.values()) - {None})
-    staying = set(parents.exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff).values_list("pk", flat=True))
-    return [task_id for task_id, parent_id in parent_by_task.items() if parent_id in staying]
+    remaining_parent_ids = set(
+        parents.exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff).values_list("pk", flat=True)
+    )
+    return [task_id for task_id, parent_id in parent_by_task.items() if parent_id in remaining_parent_ids]
 
 
 def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[str]:

@@ -28,7 +28,7 @@ ERROR_CODE_LENGTH_MAX = 128
 ERROR_MESSAGE_LENGTH_MAX = 4096
 PROGRESS_MESSAGE_LENGTH_MAX = 1000
 LOG_BYTES_MAX = 64 * 1024  # per attempt; the oldest lines are dropped first
-PROGRESS_EVENTS_PER_LEASE = 6  # per attempt; two per renewal if the worker renews on schedule
+PROGRESS_EVENTS_PER_LEASE = 6  # the most events that one attempt's progress writes in the duration of a lease
 NAME_LENGTH_MAX = 128
 HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
 HORIZON_MS_MAX = HORIZON_DAYS_MAX * MS_PER_DAY
@@ -62,7 +62,7 @@ INQUIRY_SECONDS_MAX = 86_400  # how long Orbit keeps asking, in addition to the 
 INQUIRY_OVERDUE_SECONDS = 300  # an inquiry that no worker takes for this long needs an operator
 INQUIRY_RETRIES_MAX = 3  # how often the answers to inquiries may restart one task or step
 
-# -- Steps
+# -- Steps. A signal is a message to a task, and is recorded like a step.
 SIGNAL_PREFIX = "signal:"  # name prefix of the steps that record signals
 SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
@@ -109,7 +109,7 @@ PAUSED_PLANS_PER_PLAN = 10  # multiplied by the namespace's `max_plans`
 PLAN_VERSIONS_MAX = 10_000  # of a plan
 PLAN_INTERVAL_MS_MIN = 1_000
 PLAN_INTERVAL_MS_MAX = 366 * MS_PER_DAY
-MISFIRE_AFTER_MS = 5_000  # a fire time that is noticed later than this is a misfire
+MISFIRE_AFTER_MS = 5_000  # a scheduled run that is noticed later than this counts as late
 CATCH_UP_LIMIT_MAX = 1_000
 CATCH_UP_LIMIT_DEFAULT = 100
 NEXT_FIRE_TIMES_SHOWN = 5

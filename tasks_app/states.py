@@ -95,7 +95,7 @@ class InquiryKind(models.TextChoices):
     TASK = "TASK"  # whether the task took effect
     STEP = "STEP"  # whether its open step did
     ATOMIC = "ATOMIC"  # whether its transaction committed
-    RESTORED = "RESTORED"  # becomes TASK or ATOMIC, as declared by the first worker that takes it
+    RESTORED = "RESTORED"  # whether it ran before a restore; the first worker to take it makes it TASK or ATOMIC
 
 
 class Finding(models.TextChoices):

@@ -225,7 +225,8 @@ def _is_celerys_own(name: str, version: str) -> bool:
 def _slots_text(running: int, slots: int) -> str:
     """Returns "in use / total" for a worker's slots.
 
-    Prefetched tasks can be RUNNING without a slot. A worker that has paused itself announces no slots.
+    Prefetched tasks can be RUNNING without a slot, so the number in use is capped at the total. The exception is a
+    worker that has paused itself. It announces 0 slots, and the cap would hide the tasks that it is still running.
     """
     return f"{min(running, slots) if slots else running} / {slots}"
 
@@ -242,8 +243,13 @@ def _with_note(content: str, note: str) -> str:
 class WorkerSessionAdmin(OrbitModelAdmin):
     list_display = ("name", "connection", "queues", "slots", "handler_names", "version", "leases_lost", "last_sign")
     list_filter = (
-        *(HandlerFilter, HandlerVersionFilter, AppVersionFilter, SdkVersionFilter),
-        *(ConnectedFilter, SilentSessionFilter, "draining"),
+        HandlerFilter,
+        HandlerVersionFilter,
+        AppVersionFilter,
+        SdkVersionFilter,
+        ConnectedFilter,
+        SilentSessionFilter,
+        "draining",
     )
     list_filter_submit = True
     list_select_related = ("namespace__application",)
@@ -328,10 +334,11 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Last heartbeat"))
     def last_sign(self, session: Any) -> str:
+        """Renders the age of the session's last heartbeat. Only a connected session is expected to have a new one."""
         return filters.heartbeat_age(session.seen_at, session.now_us, is_expected=session.connection_id is not None)
 
     def panel(self, target: WorkerSession, operator: Operator) -> dict[str, Any]:
-        """Returns the context of a worker's own page."""
+        """Returns the context of a worker's own page. The template's name for the owned tasks is `held`."""
         queue_ids = json.loads(target.queue_ids)
         queues = Queue.objects.filter(namespace_id=target.namespace_id, queue_id__in=queue_ids).order_by("name")
         # Filtering by queue and state lets the query use the claim index, however many tasks are queued.

@@ -1,4 +1,4 @@
-"""Reads which workers are connected to any server and accept tasks, and for which tasks there is none.
+"""Reads which workers are connected to any server and accept tasks, and which tasks have no worker to run them.
 
 The admin pages, the explanations of why a task waits, and `claiming/peers.py` use it.
 """
@@ -68,7 +68,10 @@ class _Silent(NamedTuple):
 def silent_workers(tenants: Tenants = None) -> AttentionSummary:
     """Returns these applications' sessions that are marked as connected but have no recent heartbeat.
 
-    The admin site calls them unresponsive. They are unrelated to the silent workers of `claiming/silent_workers.py`.
+    `tenants` is None for all applications. The summary has the number of sessions, their oldest heartbeat, and the
+    names of their applications.
+
+    The admin site calls the sessions unresponsive. They are unrelated to the workers of `claiming/silent_workers.py`.
     """
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
@@ -83,7 +86,10 @@ def silent_workers(tenants: Tenants = None) -> AttentionSummary:
 
 
 def stranded(tenants: Tenants = None) -> AttentionSummary:
-    """Returns the (queue, handler) pairs that have due tasks but no connected worker that can run them."""
+    """Returns the (queue, handler) pairs that have due tasks but no connected worker that can run them.
+
+    Paused queues and handlers are left out, because their tasks are meant to wait.
+    """
     busy = filter_by_tenants(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
     queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:

@@ -50,11 +50,12 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         # On a full server, this may close a connection of the application that has the most.
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
-            await asyncio.sleep(limits.REFUSAL_SECONDS)  # Otherwise a rejected client would reconnect immediately.
+            # Delay the refusal below, because the worker would answer an immediate one by reconnecting immediately.
+            await asyncio.sleep(limits.REFUSAL_SECONDS)
         address = (self.scope.get("client") or ("", 0))[0]  # `client` is (host, port), if it is known.
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
-            # A host that is not allowed does not refuse the socket. The worker is only told that HTTP calls will fail.
+            # The socket is served even if its Host header is not allowed. The worker is told that HTTP calls will fail.
             self._connection.opened(api_refusal=handshakes.host_refusal(self.scope))
         else:
             reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"

@@ -21,7 +21,8 @@ ROWS_MAX = 500
 BUSY_EVENTS = 16  # Fewer events than this are cheaper to read than to filter.
 
 _COLUMNS = "event_id, namespace_id, queue_id, task_id, type, state"
-# Subqueries by primary key alone, so that no plan can read a range of tasks. CASE skips those that are not needed.
+# In the SQL fragments below, `e` is the event and `t` is its task. Each subquery finds the task by its primary key
+# alone, so that no query plan can read a range of tasks. A CASE around a subquery skips it where it is not needed.
 _OF_TASK = "FROM orbit_task t WHERE t.task_id = e.task_id"
 _APPLICATION = "(SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)"
 # The task's handler, if the event made the task ready and no claim has taken it since. Otherwise NULL.
@@ -30,8 +31,8 @@ _HANDLER = (
 )
 # Whether the task may have stopped counting towards a concurrency limit.
 _FREES_PERMIT = "e.state <> 'RUNNING' AND e.type <> 'ACCEPTED'"
-# The end of a task in a sequence counts as a freed key, because it can make a task of any queue ready. Callers only
-# test the value for NULL, so 0 stands in for a key.
+# The task's resource key. Freeing it can make a task of any queue claimable. The end of a task in a sequence can do the
+# same, so it is reported as the made-up key 0. That is enough, because callers only test the value for NULL.
 _KEY = "COALESCE(t.resource_ref, CASE WHEN t.sequence_key IS NOT NULL AND t.finished_at IS NOT NULL THEN 0 END)"
 _RESOURCE = f"CASE WHEN {_FREES_PERMIT} THEN (SELECT {_KEY} {_OF_TASK}) END"
 _WITH_DETAILS = f"{_COLUMNS}, {_APPLICATION} AS application_id, {_HANDLER} AS handler_ref, {_RESOURCE} AS resource_ref"
@@ -59,7 +60,7 @@ class TailEvent(NamedTuple):
 
 
 class Interest(NamedTuple):
-    """The ids of what a server is waiting for."""
+    """The ids of what a server is waiting for. In the comments, "it" is that server."""
 
     # The tasks that its workers have reserved or are running. It needs their cancellations and expiries.
     owned_tasks: Collection[str] = ()
@@ -130,7 +131,7 @@ def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condi
     """
     hint = tx.dialect.force_index("event_of_task")
     select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
-    if hint:
+    if hint:  # an SQL index hint, which is empty on PostgreSQL
         return f"{select} AND e.event_id > %s AND e.task_id IN ({placeholders(task_ids)})", [after, *task_ids]
     # PostgreSQL has no index hints, and with old statistics it would prefer the primary key. So the condition "this
     # task's events after `after`" is written as a range that only `event_of_task` can serve. `for_each` runs the select

@@ -1,7 +1,7 @@
 """Polls the events that other servers committed, and publishes them as hints.
 
 A hint never authorises anything, so the poll can be cheap and incomplete. It may miss an event that commits after newer
-events were read, which delays work by at most one scan cycle (the interval at which idle workers' claims poll anyway).
+events were read, which delays work by at most one cycle, because idle workers poll in each cycle anyway.
 
 This process's own commits have already published their hints, so their events are skipped. They are matched by task and
 state. The task alone is not enough: a task accepted here often finishes on another server a moment later, and a local
@@ -103,7 +103,8 @@ class EventTail:
             self._seen[event.event_id] = None
             if len(self._seen) > ROWS_MAX * 4:  # Remember the events of a few full reads.
                 self._seen.popitem(last=False)
-            # Cancellations and revocations are published even for local commits. A connection ignores duplicates.
+            # These two hints stop an attempt. They are published even if this process made the commit, which is
+            # harmless, because a connection ignores duplicates. The later hints are only for other processes' commits.
             if event.type == EventType.CANCEL_REQUESTED:
                 hints.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
             if event.state in (TaskState.CANCELED, TaskState.EXPIRED):
@@ -113,6 +114,7 @@ class EventTail:
             hints.append(_hint(HintKind.TASK_CHANGED, event))
             if event.ready_handler_ref is not None:
                 hints.append(_hint(HintKind.WORK_ADDED, event))
+            # A task that is no longer leased may have given up a permit. A new task never had one.
             if event.state in _FREES_PERMITS and event.type != EventType.ACCEPTED:
                 hints.append(_hint(HintKind.PERMIT_FREED, event))
         return hints

@@ -321,10 +321,11 @@ class WorkersHub:
             await self._follow_events(now_us)
 
     def _take_poll(self) -> bool:
-        """Returns whether to read the event tail now. Each call counts as a tick, and consumes a pending notification.
+        """Returns whether to read the event tail now. Call it once per tick, because it uses up a pending notification.
 
-        While there are many events, a server whose claims keep losing to other servers skips some ticks
-        (`claiming/races.py`), unless a client's long poll is waiting.
+        While there are few events, the server reads them after a notification, or if it cannot rely on notifications.
+        While there are many, it reads them at every tick. But if other servers keep claiming the tasks first, those
+        reads gain little, so it skips some ticks (`claiming/races.py`), unless a client's long poll is waiting.
         """
         is_requested = self.pace.take_read()  # True after a notification, or if notifications cannot be trusted.
         if not self._tail.is_busy:
@@ -400,7 +401,7 @@ class WorkersHub:
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watch_count += 1
-        # Checks run once a second, so every few of them also write the sessions' heartbeats.
+        # A check runs once a second, so the count of checks serves as the clock for the sessions' heartbeats.
         mark_seen = self._watch_count % session_checks.SEEN_EVERY_SECONDS == 0
         # Without a worker that answers inquiries, the only reason to look for due ones is to close those that nobody
         # can answer. For that, every few checks are enough.
@@ -416,11 +417,12 @@ class WorkersHub:
     def _catch_up_on_events(self, newest_event_id: str) -> None:
         """Wakes the tick if notifications cannot be trusted, or if there is an event that it has not read."""
         if self.pace.must_poll:
-            # The listener for notifications may have frozen, and then cannot itself end the tick's long wait.
+            # The listener for notifications may have frozen, and then cannot itself end the tick's long wait. `resume`
+            # returns the tick to its normal interval.
             self._tick_timer.resume()
         elif not self._tail.has_read(newest_event_id):
             self.pace.request_read()
-            self._tick_timer.hurry()
+            self._tick_timer.hurry()  # Ticks at once.
 
     async def _close_undeclared_inquiries(self, report: session_checks.WatchReport) -> None:
         """Closes a batch of the inquiries that would never be answered.

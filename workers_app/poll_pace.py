@@ -75,7 +75,8 @@ class PollPace:
         """
         was_trusted = monotonic() < self._trusted_until
         self._trusted_until = monotonic() + seconds
-        if not seconds or not was_trusted:
+        trust_ends = not seconds
+        if trust_ends or not was_trusted:
             self.expect_events()
 
     def expect_events(self) -> None:
@@ -97,7 +98,7 @@ class PollPace:
 
     def note_notification(self) -> None:
         """Starts the polls at once, because another process has announced events."""
-        # A poll has just found events that seemed unannounced. This is their notification, so end the distrust.
+        # If a poll has only just found events that seemed unannounced, this is their notification. End the distrust.
         if monotonic() - self._unannounced_at < LATE_SECONDS:
             self._unannounced_at = -inf
         self.expect_events()
@@ -110,6 +111,8 @@ class PollPace:
         If nothing announced them, their writer's next ones will not be announced either, so polling continues for
         `DISTRUST_SECONDS`.
         """
+        # A notification makes `must_poll` true, so if it is false, none has arrived. The events are then unannounced,
+        # unless they may be this server's own.
         if not self.must_poll and monotonic() - self._announced_at > OWN_SECONDS:
             self._unannounced_at = monotonic()
         self.expect_events()

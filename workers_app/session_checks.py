@@ -98,7 +98,10 @@ def _read_by_credential(
 
 
 def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
-    """Reads a credential's principal (None if it may no longer consume) and its sessions in one statement."""
+    """Reads a credential's principal and its sessions in one statement.
+
+    The principal describes the credential's rights. It is None if workers may no longer use the credential.
+    """
     credential, params = principal_query(tx, credential_id)
     rows = tx.rows(
         "SELECT s.session_id, s.connection_id, s.drain_requested_at,"
@@ -108,7 +111,7 @@ def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tup
         f" WHERE s.session_id IN ({placeholders(session_ids)})",
         [*params, *session_ids],
     )
-    if not rows:  # The sessions were deleted, which says nothing about the credential.
+    if not rows:  # The sessions were deleted, so the join has no row for the credential either. Read it alone.
         return _principal_if_permitted(tx, tx.rows(credential, params)), []
     # Each row has the session's columns and then the credential's, which are NULL if the join found none.
     split = len(_WatchedRow._fields)
@@ -122,7 +125,9 @@ def _revive_and_find_taken_over(connected: Sequence[Connected], rows: Sequence[_
     taken_over = set()
     for connection in connected:
         owner = owners.get(connection.claimant.session_id, "")  # "" if the session was deleted
-        if owner is None:  # It was marked as dead while this server could not reach the database.
+        # Without an owner, the session was marked as disconnected because its heartbeats had stopped. That happens
+        # while this server cannot reach the database, although the worker is still connected.
+        if owner is None:
             _revive(connection)
         elif owner != connection.connection_id:
             taken_over.add(connection.connection_id)

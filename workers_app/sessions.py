@@ -42,7 +42,7 @@ class OpenedSession:
 
     session_id: str
     resumed: bool
-    capabilities: dict[int, Capability]  # what it may claim, by handler reference
+    capabilities: dict[int, Capability]  # the name and version of each of its handlers, by handler id
     owned: tuple[TaskRow, ...]  # the tasks that a resumed session still has reserved or running
     now_us: int
 
@@ -98,10 +98,10 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
 
 
 def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]:
-    """Returns the worker's handlers by reference, which is the id of a handler's row.
+    """Returns the worker's handlers by the ids of their rows (`handler_ref`).
 
-    A worker that supports steps gets two references for each handler: one for tasks with steps, and one for the others.
-    Missing rows are created now, so that the worker can claim a handler's first task.
+    A handler has one row for its tasks with recorded steps, and one for the others. Only a worker that supports steps
+    gets both ids. Missing rows are created now, so that the worker can claim a handler's first task.
     """
     capabilities = {}
     step_variants = (False, True) if hello.steps else (False,)

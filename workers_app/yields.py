@@ -39,7 +39,10 @@ class Yields:
         self._check_again: set[Session] = set()
 
     def work_added(self, hint: Hint, sessions: Iterable[Session]) -> None:
-        """Checks the full sessions that could run the new task and own a less urgent reservation."""
+        """Checks the full sessions that could run the new task and own a less urgent reservation.
+
+        `hint` announces the task. If its `handler_ref` is 0, the handler is unknown, and any session may have it.
+        """
         for session in sessions:
             claimant = session.offers.claimant
             if claimant.policy is not Policy.STRICT:

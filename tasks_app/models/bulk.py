@@ -34,6 +34,7 @@ class BulkVerb(models.TextChoices):
 class BulkOperation(models.Model):
     """A bulk operation, or one part of a large one. The first part says whether the operation is running."""
 
+    # A filter for the running operations, which have a time for their next batch in one of these two columns.
     IS_RUNNING = Q(run_at__isnull=False) | Q(step_at__isnull=False)
 
     bulk_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
@@ -69,6 +70,8 @@ class BulkOperation(models.Model):
     decision = AsciiField(max_length=9, null=True, db_comment="RESOLVE: SUCCEEDED, FAILED or RETRY")
     run_at = InstantField(null=True, db_comment="when a node may run the next batch; NULL: stopped or completed")
     step_at = InstantField(null=True, db_comment="used instead of run_at for RUN_NOW")
+    # Batches run in the background with this user's rights. The next two columns are for a user who logged in through
+    # a Django project, and not with an account on the server.
     run_by = ExactTextField(max_length=150, null=True, db_comment="user who started or resumed it, whose rights apply")
     run_role = AsciiField(max_length=8, null=True, db_comment="role of run_by, if they are a project's user")
     run_application_id = IdField(null=True, db_comment="application of run_by, if they are a project's user")

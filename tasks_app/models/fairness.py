@@ -57,8 +57,9 @@ class FairnessKey(StartRated, Holdable, models.Model):
 class KeyBacklog(models.Model):
     """Records that a key has claimable tasks of one lane, handler and tier, and where the key ranks in its queue.
 
-    The table is an index that lets a claim find the next keys in one seek. Every column except the turn can be
-    recomputed from the tasks, and `domain/fairness/backlogs.py` keeps the rows up to date.
+    A free slot goes to the key with the lowest `share`, which is its reserved and running tasks divided by its weight.
+    Keys with equal shares take turns. The table lets a claim find the next keys in one seek. Every column except the
+    turn can be recomputed from the tasks, and `domain/fairness/backlogs.py` keeps the rows up to date.
     """
 
     backlog_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key")

@@ -1,6 +1,8 @@
-"""Models of plans: schedules, their versions and firings.
+"""Models of schedules, which the code and the API call *plans*, and of their versions and firings.
 
-A firing is one scheduled run. A source is a program that declares plans in its code, and whose workers sync them.
+A *firing* is one scheduled run. A *source* is a program that declares plans in its code. Its workers regularly send
+these declarations to the server, which is called a *sync*. During a deploy, old and new workers may declare different
+sets of plans, so `PlanSet` records each set, and `PlanSetWorker` records which workers still declare it.
 """
 
 from django.db import models
@@ -66,7 +68,7 @@ class Plan(models.Model):
 
     @property
     def shown_name(self) -> str:
-        """Returns the name to display. A deleted plan's `name` is a placeholder, which frees the original."""
+        """Returns the name to display. Deleting a plan overwrites `name`, so that a new plan can use it."""
         return self.deleted_name or self.name
 
 

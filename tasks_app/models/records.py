@@ -10,7 +10,7 @@ from tasks_app.states import EventType, TaskState
 
 
 class Operation(models.TextChoices):
-    """The scopes of idempotency keys."""
+    """The kinds of request that have idempotency keys. Each kind has its own set of keys. A plan is a schedule."""
 
     TASK_SUBMIT = "task.submit"
     TASK_REPLAY = "task.replay"
@@ -21,7 +21,10 @@ class Operation(models.TextChoices):
 
 
 class IdempotencyRecord(models.Model):
-    """An idempotency key of one namespace and operation, with the digest of its request and the receipt."""
+    """Remembers an accepted request by its idempotency key, so that a repeat gets the same answer (the receipt).
+
+    `digest` tells a repeat from a different request with the same key. `call_digest` shows which parts of them differ.
+    """
 
     record_id = IdField(primary_key=True, db_comment="time-ordered, so that pruning can scan the primary key")
     namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
@@ -131,7 +134,10 @@ class AuditEntry(models.Model):
 
 
 class AuditPosition(models.Model):
-    """At most one row: how far retention has searched the audit log for the entries of submissions."""
+    """At most one row: how far retention has searched the audit log for the entries of submissions.
+
+    Those entries can be deleted sooner than the others. The position saves reading the remaining ones again.
+    """
 
     position_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
     audit_id = IdField(db_comment="the entries up to this one are kept for ORBIT_RETAIN_AUDIT")

@@ -195,7 +195,8 @@ class Task(models.Model):
                 limits.ATTEMPT_TIMEOUT_MS_MAX,
                 null=True,
             ),
-            # A lease, its holder and its attempt exist exactly while the task is reserved or running.
+            # `exactly_when` requires a column to be set if the condition holds, and NULL otherwise. `only_when` also
+            # allows NULL if it holds. So a task has a lease, a session and an attempt exactly while it is leased.
             exactly_when("task_lease_iff_leased", "lease_until", condition=_LEASED),
             exactly_when("task_attempt_id_iff_leased", "attempt_id", condition=_LEASED),
             exactly_when("task_session_iff_leased", "session_id", condition=_LEASED),

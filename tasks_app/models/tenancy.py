@@ -92,6 +92,7 @@ class Namespace(models.Model):
         db_default=limits.NAMESPACE_PLANS_DEFAULT,
         db_comment="maximum number of unpaused plans; NULL: no limit",
     )
+    # Only the operation intents of `lifecycle_app` count against this limit. Tasks do not.
     weekly_limit = models.BigIntegerField(
         null=True, db_comment="maximum usage per requester and ISO week; NULL: no limit"
     )
@@ -170,6 +171,8 @@ class Queue(StartRated, Holdable, models.Model):
     revision = models.BigIntegerField(default=1, db_comment="increases with each change of the settings")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
+    # From here to `keyless_turn`, "key" means a fairness key. Keys with an equal claim to a slot take turns, and
+    # `key_clock` is the counter that orders those turns (`rules/key_choice.py`).
     key_max_running = models.BigIntegerField(
         null=True, db_comment="default max_running of each fairness key; NULL: no limit"
     )

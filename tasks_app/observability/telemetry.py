@@ -139,7 +139,10 @@ def batch_item_failed(error: Exception, *, is_outage: bool) -> None:
 
 
 def outbox_entry(result: str, *, entry: str = "", code: str = "") -> None:
-    """Counts an outbox entry. `result` is "sent", "refused" (needs an operator) or "later"."""
+    """Counts a try to send an outbox entry. `result` is "sent", "later" or "refused".
+
+    A refusal needs an operator, so it is also logged, with the entry and the error code.
+    """
     OUTBOX_ENTRIES.labels(result=result).inc()
     if result == "refused":
         logger.error("outbox entry rejected", extra={"entry": entry, "code": code})

@@ -32,7 +32,7 @@ class Answer(Enum):
     CANCELED = "CANCELED"
     EXPIRED = "EXPIRED"
     QUEUE_PAUSED = "QUEUE_PAUSED"
-    LIMITED = "LIMITED"  # a permit or budget was exhausted since the claim; the reservation is released
+    LIMITED = "LIMITED"  # to a start: a limit has been reached since the claim; the reservation is released
     RENEWED = "RENEWED"
     RECORDED = "RECORDED"  # The step, or an answer that did not settle an inquiry, is stored.
     COMMITTED = "COMMITTED"  # The outcome is stored.
@@ -95,13 +95,13 @@ UNDECLARED: Final = Declaration()
 
 @dataclass(frozen=True, slots=True)
 class Starter:
-    """The session that starts attempts. Its credential is checked in the transaction that starts them."""
+    """The worker session for which attempts are started. The transaction that starts them checks its credential."""
 
     credential_id: str
     session_id: str
     worker_name: str
     supports_steps: bool = False
-    declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)  # by handler reference
+    declarations: Mapping[int, Declaration] = field(default_factory=dict, compare=False)  # by handler id
 
     def reconciles(self, handler_ref: int) -> bool:
         """Whether the handler has a reconcile function, which makes its tasks unsafe to repeat without asking."""
@@ -143,7 +143,7 @@ class RenewItem(Item):
 
     percent: int | None = None
     message: str | None = None
-    with_event: bool = True  # False while the application floods the server: its progress then gets no event
+    with_event: bool = True  # Whether progress also writes an event. False while the tenant overloads the server.
     progress_fault: str | None = None  # why the progress was dropped; the lease is renewed all the same
 
 
@@ -219,14 +219,15 @@ class FinishItem(Item):
     retry_after_ms: int | None = None
     wait: Wait | None = None  # The outcome WAITING has either this or `snooze`.
     next: AttemptRef | None = None  # a reservation that takes over the slot
-    starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
+    starter: Starter | None = None  # set if `next` is to start in the same transaction as this finish
     connection_id: str = ""  # the connection whose slot this frees; a claim in the same transaction may refill it
     # Whether the task asked for a retry. Under the mode ON_REQUEST, it gets one only then. This is not in the digest,
     # because a worker omits it if it resends the report to an old server.
     retry_requested: bool = False
     # If the task is in a sequence, its queue. The finish may make the next task ready, so a claim should look there.
     successor_queue_id: str = ""
-    postponed: bool = False  # The worker holds the task back, as for a Celery rate limit. It still counts as due.
+    # With `wait`: the task is due, but the worker cannot run it yet, for example because of a Celery rate limit.
+    postponed: bool = False
     snooze: Snooze | None = None
 
     @property

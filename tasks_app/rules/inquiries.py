@@ -30,7 +30,7 @@ class Subject(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Respondent:
-    """A worker that answers inquiries. `handlers` has all of its handlers, by reference."""
+    """A worker that answers inquiries. `handlers` has the declaration of each of its handlers, by handler id."""
 
     credential_id: str
     worker_name: str

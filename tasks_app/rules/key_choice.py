@@ -70,6 +70,7 @@ def choose(
         tier, _, contender = heapq.heappop(heap)
         task = waiting[contender.key].popleft()
         # Urgent tasks come first, so at an urgent task, `len(chosen)` is the number of urgent ones chosen so far.
+        # An urgent task beyond `urgent_limit` is dropped, and its key competes again with its next task.
         is_urgent = tier < 0
         if not is_urgent or len(chosen) < urgent_limit:
             chosen.append((contender.key, task))
@@ -125,7 +126,7 @@ class ServedKey(NamedTuple):
     """Records that a key was served."""
 
     key: Key
-    clock: int | None  # as the claim left it; None if the claim did not read the key's turn
+    clock: int | None  # the clock after the key was served; None if the claim did not know the key's position
 
 
 class Position(NamedTuple):
@@ -144,7 +145,7 @@ class RoundRobin:
     positions: dict[Key, Position]
 
     def serve(self, key: Key) -> ServedKey:
-        """Uses the key's turn."""
+        """Uses the key's turn in a claim's own copy of the round robin. Returns a record of that for `replay`."""
         position = self.positions.get(key)
         if position is None:
             return ServedKey(key, None)
@@ -162,7 +163,7 @@ class RoundRobin:
         for number, (key, clock) in enumerate(turns):
             position = self.positions.get(key)
             if position is not None:
-                if clock is None:
+                if clock is None:  # The claim did not know the key's position, so the key takes its turn only now.
                     clock = max(self.clock, position.turn)
                 _, turn = take_turn(clock, position.turn, position.weight)
                 self.positions[key] = Position(turn, now_us + number, position.weight)  # `number` keeps the order.
@@ -221,7 +222,7 @@ def _most_tasks(contender: Contender, rivals: Sequence[_Rank], room: int, *, is_
     """
     count, rank = 0, _rank(contender)
     ahead = bisect_left(rivals, rank)  # the number of rivals that get a slot before this key's next task
-    while count + ahead < room and count != contender.allowance:
+    while count + ahead < room and count != contender.allowance:  # An allowance of None never stops the loop.
         count += 1
         # A key's turn only increases, so its current turn gives the best rank that it can have.
         rank = _Rank(share_of(contender.running + count, contender.weight), rank.turn, rank.turn_at, rank.name)

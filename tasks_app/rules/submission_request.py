@@ -88,7 +88,9 @@ class SubmitRequest:
     fairness_key: str | None = None
     debounce: Debounce | None = None
     unique_key: str | None = None
-    restore_token: str | None = None  # a fencing token that a recovery has raised; not in the digest
+    # Set if the submitting task may have run before the database was restored from a backup. The value is that task's
+    # fencing token (`restores.py`). It is not in the digest.
+    restore_token: str | None = None
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()  # not in the digest
     sequence_key: str | None = None
@@ -217,7 +219,8 @@ def resolve_times(
     """Returns `available_at` and `deadline_at` of the task, if it is accepted at `now_us`.
 
     A start in the past means now. `enqueued_at` is when the call was written to an outbox. If it is given, the delay
-    and the expiry count from then, so the deadline may already have passed.
+    and the expiry count from then, so the deadline may already have passed. `group` is the debounce group that the task
+    joins, if there is one: the group's age can shorten the debounce wait.
     """
     called_at = time_of_call(now_us, enqueued_at)
     available_at = max(called_at + (request.delay_ms or 0) * US_PER_MS, now_us)
@@ -261,6 +264,7 @@ def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
     Unlike `digest`, it shows which parts of two requests differ. It is None unless the request is the call of a Django
     task or an App task.
     """
+    # Such a call is a JSON object with the member "kwargs". Testing the text first spares parsing most other payloads.
     if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
         return None
     members = parse_document(request.payload).members()

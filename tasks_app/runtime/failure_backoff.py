@@ -35,11 +35,11 @@ class FailureBackoff(Generic[T]):
         return item_id in self._failures
 
     def skipped(self) -> set[T]:
-        """Returns the items that are currently skipped."""
+        """Returns the items that are currently skipped, and forgets those whose pause ended long ago."""
         now = time.monotonic()
         known = list(self._failures.items())
         for item_id, (_, until) in known:
-            # An item that has not been retried long after its pause was processed by another server, so it is dropped.
+            # If this process has not met the item again long after its pause ended, another server has dealt with it.
             if until + PAUSE_SECONDS_MAX < now:
                 self.succeeded(item_id)
         return {item_id for item_id, (_, until) in known if until > now}

@@ -27,7 +27,10 @@ class _Schema(Enum):
 
 
 class FirstStart:
-    """Tracks the first migration. It has no lock, because a race between threads only repeats a check."""
+    """Tracks the first migration. Commands call `watch` at startup, and periodic loops ask `holds_work` before a run.
+
+    It has no lock, because a race between threads only repeats a check.
+    """
 
     def __init__(self) -> None:
         self._schema = _Schema.PRESENT  # assumed, unless `watch` is called

@@ -15,11 +15,15 @@ from tasks_app.runtime.first_start import count_missing_migrations, first_start
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
 _checks: dict[str, Check] = {}
+# Each is set once its check has passed. They are only flags, and nothing waits for them.
 _server_checked, _migrated = threading.Event(), threading.Event()
 
 
 class DatabaseHeld(OperationalError):
-    """This process must not use the database. Callers treat that as an outage, and `/readyz` shows the message."""
+    """This process must not use the database, for example because it is a copy or its recovery is unfinished.
+
+    `domain/upkeep/copies.py` raises it. Callers treat it as an outage, and `/readyz` shows the message.
+    """
 
 
 def register(name: str, check: Check) -> None:

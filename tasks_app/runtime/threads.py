@@ -1,4 +1,4 @@
-"""Bounded thread pools for database work: a bounded queue, and a fair share for each key.
+"""Thread pools for database work, with a bounded queue and a fair share for each caller, which a *key* identifies.
 
 Channels runs the database work of all sockets in one thread, so one stuck query would stop all lease renewals. The
 standard executor has an unbounded queue and is joined at exit, so one stuck query would keep the process alive. These
@@ -201,7 +201,7 @@ class BoundedPool:
             self._waiting -= 1
             self._running += 1
             queue.running += 1
-            # The thread that worked last has the warmest connection.
+            # Use the thread that worked last, because its database connection is the most likely to be open still.
             self._free.pop().put((job, queue))
 
     def _add_thread(self) -> bool:
@@ -229,7 +229,8 @@ class BoundedPool:
             return None
         for queue in self._queues.values():
             if queue.running >= THROTTLED_THREADS and self._is_throttled(queue.key):
-                # The throttle delays only new requests, and this key may have queued hundreds before it began.
+                # The throttle itself delays only new requests. This key may have queued hundreds before the throttle
+                # began, so those are limited to a few threads here.
                 continue
             runs_fewest = best is None or queue.running < best.running
             if queue.waiting and runs_fewest and queue.may_take_one(queue.running, free):

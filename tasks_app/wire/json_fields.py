@@ -125,7 +125,7 @@ def read_string(node: JsonNode) -> str:
 def read_integer(node: JsonNode) -> int:
     """Reads an integer without a point, exponent or quotes.
 
-    A huge integer is clamped to 31 digits, which every range check refuses.
+    A huge integer is returned as ±10**30, which every range check refuses. `int` would raise for thousands of digits.
     """
     _require(node, "number", "must be an integer")
     written = node.raw

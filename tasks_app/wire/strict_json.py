@@ -70,7 +70,8 @@ _scan: _Scanner = json.JSONDecoder(
     parse_float=_NUMBER_MARK.__add__,
     parse_constant=_refuse_constant,
 ).scan_once  # type: ignore[attr-defined]
-# Finds the end of a value that `_scan` has already read. `len` replaces the costly construction of numbers.
+# Finds the end of a value that `_scan` has already read. The value is discarded, so numbers need not be converted: the
+# scanner passes their text to `len`, only because that is cheap.
 _skip: _Scanner = json.JSONDecoder(parse_int=len, parse_float=len).scan_once  # type: ignore[attr-defined]
 _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstring  # type: ignore[attr-defined]
 
@@ -212,8 +213,8 @@ def _check_surrogates(encoded: bytes) -> None:
 def _check_depth(encoded: bytes, depth_max: int) -> None:
     """Checks the nesting depth before scanning, by counting brackets outside strings.
 
-    Up to the first syntax error, where the scanner stops, both find the same string boundaries. Brackets after that
-    may be miscounted, which only changes the message of the 400 response.
+    This count and the scanner agree on where strings begin and end, up to the first syntax error. Later brackets may be
+    miscounted. But the document is then refused anyway, so only the message of the 400 response can differ.
     """
     if encoded.count(b"[") + encoded.count(b"{") <= depth_max:
         return
@@ -253,7 +254,7 @@ def _read(text: str, start: int) -> JsonNode:
 def _parse_root_members(text: str, start: int) -> dict[str, JsonNode] | None:
     """Returns the root object's members, or None if it has too many to build their nodes eagerly."""
     pairs: list[tuple[str, JsonNode]] = []
-    for pair in _members(text, start, "", None):
+    for pair in _members(text, start, path="", values=None):
         pairs.append(pair)
         if len(pairs) > _EAGER_ROOT_MEMBERS_MAX:
             return None

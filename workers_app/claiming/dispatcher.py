@@ -121,7 +121,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def _notice_free_slot(self, registration: Registration, capacity: int) -> None:
-        """Resumes the claims that wait for a free slot, if this worker has one.
+        """Resumes the queues whose next task is too slow to prefetch and needs a free slot, if this worker has one.
 
         A worker fills its slots before its reserve, so a slot is free if it wants more tasks than the reserve can take.
         """
@@ -178,7 +178,10 @@ class Dispatcher:
             self.work_found(await self._pool.run(lambda: self._queues_with_work(queue_ids)))
 
     def backlogged_queues(self) -> set[str]:
-        """Returns the queues whose last claim was full. They need no hint, as the next free slot claims anyway."""
+        """Returns the queues whose last claim got all the tasks that it asked for, and that are not suspended.
+
+        They need no hint, because the next free slot causes a claim anyway.
+        """
         return self._last_claims.backlogged_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
@@ -211,7 +214,7 @@ class Dispatcher:
         now = time.monotonic()
         wake_up_at = self._scheduler.next_wake_up(now)
         is_claim_due = wake_up_at is not None and wake_up_at <= now
-        # Counting walks over all connections, and most calls find that no connection may claim.
+        # Counting the running attempts walks over all connections, so it is skipped unless a claim is due.
         running_attempts = self._running_attempts() if is_claim_due else {}
         for turn in self._scheduler.take_turns(now, running_attempts):
             self._begin(turn, self._run_in_pool)
@@ -241,6 +244,7 @@ class Dispatcher:
             self._scheduler.announce_work(queue_id=queue_id)
         for connection_id in ended.keys() & self._registrations.keys():
             registration = self._registrations[connection_id]
+            # The worker's load falls, so it may now take tasks that its claims had left to less busy workers.
             registration.spreading.attempts_ended(ended[connection_id], time.monotonic())
             self._last_claims.shares_changed(registration.claimant)
         for connection_id, count in ended.items():
@@ -346,7 +350,8 @@ class Dispatcher:
 
     def _report_to_scheduler(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
         """Tells the scheduler what the claim found, so that it can decide whether to suspend the queues."""
-        if outcome.may_have_more:  # Announcing work first keeps the scheduler from suspending the queues.
+        # If the claim stopped before it had seen all tasks, announce work, so that the queues are not suspended.
+        if outcome.may_have_more:
             for queue_id in turn.queue_ids:
                 self._scheduler.announce_work(queue_id=queue_id, is_certain=False)
         claimed = len(outcome.offers)

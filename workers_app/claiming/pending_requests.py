@@ -1,8 +1,8 @@
 """Limits how many requests for tasks are pending, that is, waiting on waitlists or running (`ORBIT_CLAIM_PENDING`).
 
 At the limit, a new request displaces one that cannot be served now, such as that of a worker whose queues are empty.
-A request that is displaced, or that finds none to displace, is unqueued. It waits at least until the next cycle, and
-then goes before all newer requests, so that none starves.
+A request that is displaced, or that finds none to displace, is *unqueued*: it is on no waitlist. It waits at least
+until the next cycle, and then goes before all newer requests, so that none starves.
 """
 
 from collections import OrderedDict
@@ -19,8 +19,8 @@ class PendingRequests:
         self._waitlists = waitlists
         self._pacer = pacer
         self._pending_max = pending_max
-        self.pending: dict[Connection, None] = {}
-        self.unqueued: OrderedDict[Connection, int] = OrderedDict()  # with the cycle in which it was turned away
+        self.pending: dict[Connection, None] = {}  # an ordered set, oldest first
+        self.unqueued: OrderedDict[Connection, int] = OrderedDict()  # with the cycle in which it was unqueued
 
     def add(self, connection: Connection) -> None:
         """Admits a new request, unless an unqueued one has to go first or there is no room."""
@@ -30,7 +30,7 @@ class PendingRequests:
             self._turn_away(connection)
 
     def admit_unqueued(self) -> None:
-        """Admits the requests that were turned away in an earlier cycle, oldest first, while there is room."""
+        """Admits the requests that were unqueued in an earlier cycle, oldest first, while there is room."""
         while self._is_unqueued_request_due() and self._make_room():
             connection, _cycle = self.unqueued.popitem(last=False)
             self._admit(connection)

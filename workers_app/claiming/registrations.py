@@ -46,7 +46,7 @@ class Registration:
 
     connection: WorkerConnection
     claimant: Claimant
-    spreading: Spreading
+    spreading: Spreading  # leaves a share of the waiting tasks to less busy workers
     silent_filter: SilentWorkerFilter | None = None  # set while the worker is silent
 
     def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float) -> ClaimRequest:
@@ -56,9 +56,11 @@ class Registration:
             slow_keys = connection.slow_keys
             share = self._share(turn, now)
         else:
+            # A silent worker may be frozen, so it gets only the tasks that others leave waiting, and needs no share.
             allocate = self.silent_filter.restrict(allocate, turn.queue_ids, now)
-            # Slow keys are ignored for a silent worker. A claim that stops at a slow key's task is repeated at once if
-            # a slot is free. The filter may refuse every task, so the slot would stay free and the claims never pause.
+            # It gets no slow keys either, because they could cause an endless loop of claims. A claim that will not
+            # prefetch a slow key's task is repeated at once if the worker has a free slot. But the filter may refuse
+            # every task, and then the slot stays free.
             slow_keys = frozenset()
             share = None
         return ClaimRequest(
@@ -68,7 +70,7 @@ class Registration:
             turn.urgent_limit,
             allocate,
             starter=connection.starter_for_claims,
-            starts_ahead=connection.reserve > 0,
+            starts_ahead=connection.reserve > 0,  # A task that the claim starts may still have to wait for a slot.
             free_slots=turn.free_slots,
             slow_keys=slow_keys,
             is_speculative=turn.is_speculative,

@@ -112,7 +112,7 @@ class Connection:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether more tasks are likely: its last claim was full, and it has freed capacity since."""
+        """Whether its next claim expects tasks: its last one got all that it asked for, and it now has more room."""
         return self.last_claim_was_full and self.capacity_grew_since_claim
 
     def subtract_capacity(self, claimed: int) -> None:
@@ -148,7 +148,7 @@ class Waitlist:
     queue: Queue
     pacing: Pacing
     member_count: int = 0  # registered connections, waiting or not
-    waiting: dict[Connection, int] = field(default_factory=dict)  # -> ticket; tickets rise, so the first is the oldest
+    waiting: dict[Connection, int] = field(default_factory=dict)  # each with its ticket, oldest first
     paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
     is_suspended: bool = False  # its last claim found nothing more
     expects_work: bool = False  # tasks are known to be waiting, so its next claim is not speculative
@@ -180,6 +180,7 @@ class Waitlist:
         """Returns whether a claim may run here. `paced` means that the connection has no claims left in this cycle."""
         if self.is_suspended:
             return False
+        # A paced connection may claim only if the claim is not speculative. Under LITERAL pacing, every claim is.
         return not paced or (self.expects_work and self.pacing is Pacing.WORK)
 
     def first(self) -> Request | None:
@@ -198,6 +199,7 @@ class Waitlist:
         application = self.queue.application
         if application.is_claiming or application.is_throttled:
             return False
+        # Under LITERAL pacing, a paced connection must wait for the next cycle even if work is announced.
         paced = self.paced if self.pacing is Pacing.WORK else ()
         return any(connection.free_slots for connection in (*self.waiting, *paced))
 

@@ -26,13 +26,14 @@ from tasks_app.limits import CAPACITY_MAX
 from tasks_app.rules.attempt_items import Claimant
 from workers_app.claiming.peers import Demand, Peers, Slots
 
-PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to other workers, unless the scan cycle is shorter.
+PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to other workers, unless the cycle is shorter.
 # If the other workers do not take a task in that time, this worker leaves them nothing for this long.
 SUSPENSION_SECONDS: Final = 5.0
 # If a prefetching worker finds that it need not leave any task, it skips that check for this long.
 BACKLOG_SECONDS: Final = 1.0
 RECENT_SECONDS: Final = 1.0  # How long a finish counts as recent.
-LONG_TASKS_MIN: Final = 4  # A worker that owns this many, and has finished none recently, shares single tasks too.
+# A worker that owns this many tasks, and has finished none recently, treats even a single new task as a spike.
+LONG_TASKS_MIN: Final = 4
 
 _Arrival = tuple[str, int]  # A task and when it became available, so that a retry counts as new.
 
@@ -45,7 +46,8 @@ class Spreading:
         self._peers = peers
         self._patience_seconds = patience_seconds
         self._ended_at: deque[float] = deque()  # the times of the recent finishes
-        # For the queues of each claim that left tasks: when each of its candidates was first seen by such a claim.
+        # By a claim's queues: when each task was first left to the others. It covers all candidates of that claim,
+        # because the share is only a number, and does not say which of them are taken.
         self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}
         self._suspended_until = -inf  # Until then, claims take all their candidates.
 
@@ -70,9 +72,9 @@ class Spreading:
             if waits_of_left_tasks and max(waits_of_left_tasks) >= self._patience_seconds:
                 self._suspended_until = now + SUSPENSION_SECONDS  # The other workers did not take them.
 
-            if prefetches:
+            if prefetches:  # It leaves only tasks that would have to wait in its reserve.
                 may_leave = len(candidates) > own.free
-            else:
+            else:  # It checks the others' load for tasks that it has left before, and for a spike.
                 may_leave = bool(waits_of_left_tasks) or _is_spike(candidates, own.owned, ended)
             if now < self._suspended_until or not may_leave:
                 return len(candidates)

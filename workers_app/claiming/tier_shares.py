@@ -37,7 +37,10 @@ Credits = dict[tuple[str, int, str], int]  # by (namespace, priority, queue); a 
 
 
 class Allocation:
-    """Shares one claim among queues, as its `ClaimRequest.allocate`. The stored credits change only with `keep`."""
+    """Shares one claim among queues. The claim calls it with its candidates, which are the tasks that it could take.
+
+    The stored credits change only when the dispatcher calls `keep`, after the commit.
+    """
 
     def __init__(self, credits: Credits, namespace_id: str) -> None:
         self._credits = credits

@@ -108,7 +108,7 @@ class Waitlists:
         for waitlist in connection.waitlists:
             tickets = waitlist.paced if is_paced else waitlist.waiting
             tickets[connection] = ticket
-            if waitlist.is_suspended:
+            if waitlist.is_suspended:  # It is in use, so `suspend` should choose another one to resume early.
                 self.suspended.move_to_end(waitlist)
         self._round_robin.refresh(connection.waitlists)
 
@@ -138,7 +138,10 @@ class Waitlists:
     # -- Suspending and resuming
 
     def suspend(self, waitlist: Waitlist) -> None:
-        """Suspends the waitlist, which the caller then refreshes. If too many are suspended, another one resumes."""
+        """Suspends the waitlist. If too many are suspended, the least recently used one resumes.
+
+        The caller must then pass `waitlist` to the round robin's `refresh`.
+        """
         waitlist.is_suspended = True
         waitlist.claims_that_left_tasks = 0
         self.suspended[waitlist] = None
@@ -153,7 +156,8 @@ class Waitlists:
         """Resumes the waitlists that are in all of `locations` and could run the task. No location means everywhere.
 
         Only the waitlists of the first location are examined, so it should be the narrowest. `handler_ref` is the
-        task's handler, if that is known, and `resource_key` says that the task has a resource key.
+        task's handler, if that is known, and `resource_key` says that the task has a resource key. If the work
+        `is_certain`, the next claim is not speculative, so even a paced connection may make it.
         """
         candidates = self._by_location.get(locations[0], {}) if locations else self._by_key.values()
         for waitlist in tuple(candidates):

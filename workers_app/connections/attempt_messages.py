@@ -217,6 +217,7 @@ class AttemptMessages:
                 self.slow_keys.task_finished(
                     attempt.queue_id, attempt.fairness_key, started_at=attempt.started_at, now_us=self.clock.now_us()
                 )
+        # A malformed `next` has NO_TOKEN. It is left to `_start_remaining`, which refuses it.
         if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
             item.starter = self.starter  # This lets the same transaction start `next`.
 
@@ -243,7 +244,8 @@ class AttemptMessages:
         }
         if not late:
             return results
-        # End the expired leases that no sweep has reached. This returns the tasks for which a late success may count.
+        # A task whose lease has expired is still RUNNING until a sweep reaches it, so end those leases first. The call
+        # returns the IDs of the tasks for which a late success may count.
         expire = partial(late_results.expire_leases, [item.ref for item in late.values()])
         decidable = await self.queues.pool.run(expire, key=self.principal.application_id)
         for number, item in late.items():
@@ -273,7 +275,8 @@ class AttemptMessages:
             if result.answer is Answer.RELEASED:
                 self.owned.drop(item.attempt_id)
             else:
-                # `unsent` marks the release of an attempt that its claim started but the worker never ran.
+                # A release is meant for a reservation. With `unsent`, it is meant for a running attempt instead: one
+                # that its claim has started, but the worker never ran.
                 self._forget(item.ref, running=item.ref.unsent)
         return results
 
@@ -292,7 +295,10 @@ class AttemptMessages:
     async def _commit(
         self, queue: CommitQueue[AnyItem], items: Sequence[AnyItem], *, malformed: Answer = Answer.LOST
     ) -> list[Result]:
-        """Commits the valid items. `malformed` is the answer to an id or token that Orbit cannot have issued."""
+        """Commits the valid items and refuses the others. Returns a result for every item, in the same order.
+
+        `malformed` is the answer to an id or token that Orbit cannot have issued.
+        """
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
         for item in valid:

@@ -47,7 +47,10 @@ LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
 class CommitQueue(Generic[T]):
-    """Batches items by application. `transaction` answers each item, with LOCKED if its task is locked."""
+    """Batches the items of messages by application. An item is the part of a message that concerns one attempt.
+
+    `transaction` answers each item. It does not wait for a locked task (`wait=False`), but answers LOCKED.
+    """
 
     def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool, load: Load) -> None:
         self._batcher: Batcher[T, Result] = Batcher(
@@ -130,7 +133,7 @@ class CommitQueues:
 
 def _renew(items: Sequence[RenewItem]) -> list[Result]:
     """Renews leases, with access to the database connection that is kept for renewals."""
-    with using_reserve():
+    with using_reserve():  # This reserve is in the pool of database connections. It is unrelated to a worker's.
         return attempts.renew(_with_tasks(items), wait=False)
 
 

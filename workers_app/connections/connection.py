@@ -100,8 +100,8 @@ class WorkerConnection:
     def opened(self, *, api_refusal: str | None = None) -> None:
         """Starts the timeout for `hello`.
 
-        `api_refusal` says why the worker's HTTP requests would fail. The worker is still served, because
-        plain tasks make no HTTP requests.
+        `api_refusal` says why the worker's HTTP requests would fail, for example because the host name is not allowed.
+        The worker is told so in `welcome`. It is still served, because plain tasks make no HTTP requests.
         """
         self._api_refusal = api_refusal
         self._hello_wait.start(on_timeout=lambda reason: self.end(CloseCode.SILENT, reason))
@@ -137,7 +137,7 @@ class WorkerConnection:
         """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
         self._hello_wait.accept_hello()  # Raises for a second `hello`.
-        hello.check_policy(principal.policy)  # Raises if its reserved slots do not suit the namespace.
+        hello.check_policy(principal.policy)  # Only STRICT lets a worker keep slots for normal priorities.
         try:
             # This runs in a database thread. `key` gives each application its fair share of those threads.
             opened = await node.commit_queues.pool.run(

@@ -114,7 +114,7 @@ class Batcher(Generic[Item, Result]):
                     return
             pool = next((pool for pool in self._pools if pool.is_idle_for(queue.key)), None)
             if pool is None:
-                if queue.active:
+                if queue.active:  # A transaction of this key is running, so try again later with a larger batch.
                     self._flush_after(queue, self._patience.seconds)
                     return
                 pool = self._pools[0]  # Other keys are using all threads, so wait in the first pool.
@@ -128,7 +128,7 @@ class Batcher(Generic[Item, Result]):
     def _seconds_until_concurrent(self, queue: _Queue[Item, Result]) -> float:
         """Returns how much longer to wait for the newest running transaction, before another starts beside it."""
         wait_seconds = self._patience.seconds
-        if self._load.is_heavy:  # Running more at once would take threads from other applications.
+        if self._load.is_heavy:  # In an overload, wait longer: a second one would take another tenant's thread.
             wait_seconds += patience.SECONDS_MAX
         return max(queue.active.values()) + wait_seconds - time.monotonic()
 

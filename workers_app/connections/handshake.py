@@ -78,7 +78,7 @@ def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_i
         max_message_bytes=FRAME_BYTES_MAX,
         namespace_policy=principal.policy,
         resumed=opened.resumed,
-        held=opened.owned,
+        held=opened.owned,  # the tasks that a resumed session still has reserved or running
         # None tells the worker to send no logs: it does not support them, or the server keeps none.
         log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
         inquiries=hello.inquiries,

@@ -98,7 +98,7 @@ class Offers:
 
     def request_tasks(self) -> None:
         """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
-        # A worker that has not read its earlier offers gets no more.
+        # While earlier offers are still waiting to be sent, the worker is reading slowly, and gets no more.
         task_count = 0 if self._unsent else self.capacity.worth_claiming(len(self._owned))
         self._dispatcher.want(self.connection_id, task_count, urgent_capacity=self.free_urgent_slots)
 
@@ -162,7 +162,7 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Releases the offers that have waited too long to be sent, and gives a long-silent worker its turn again.
+        """Releases the offers that have waited too long to be sent, and ends the restriction of a long-silent worker.
 
         Heartbeats are optional, so a silent worker may just be idle. After `SILENCE_US_MAX`, the dispatcher therefore
         treats it like the others. `is_worker_silent` stays true until the worker sends a message, so claims still only
@@ -206,8 +206,8 @@ class Offers:
         attempt = self._owned.get(offer.task.attempt_id or "")
         if attempt is None or self._is_stopped:
             return  # It was revoked or expired while it was queued, or a drain or a disconnect releases it.
-        # A `cancel` was sent before this offer. The worker ignored it, as it did not know the attempt, and would now
-        # run the task.
+        # If a `cancel` has overtaken this offer, release the task instead. The worker ignored that `cancel`, because it
+        # did not know the attempt yet, so it would run the task.
         if attempt.cancels_sent:
             self._background.spawn(self._release_unsent([attempt]))
             return
@@ -257,7 +257,7 @@ def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
     """Whether the offer is still unsent, and might reach the worker too late to be started or renewed.
 
     A reservation is stale after half of its time. An attempt that its claim has started is stale after a sixth of its
-    lease.
+    lease. `needed_us` is the rest: the time that must be left for the offer to be worth sending.
     """
     if attempt.is_delivered:
         return False

@@ -36,7 +36,7 @@ class OwnedAttempt:
     deadline_at: int | None = None  # of the whole task
     attempt_timeout_ms: int | None = None
     timeout_at: int | None = None  # of this attempt: its start plus `attempt_timeout_ms`
-    is_delivered: bool = True  # its offer was sent, or is being sent
+    is_delivered: bool = True  # its offer was sent to the worker, or is being sent
     early_renewals: int = 0  # renewals that came too early, minus those on time; if it is high, answers are delayed
     renewed_at: int = 0  # 0 until the first renewal
     cancels_sent: frozenset[CancelReason] = frozenset()  # the reasons for which `cancel` was sent

@@ -189,7 +189,10 @@ class Session:
             self._store_capacity()  # The explanations of why a task waits must not count these slots as free.
 
     def _store_capacity(self) -> None:
-        """Stores the capacity, without the reserve. The write is not awaited, because an old value does no harm."""
+        """Stores the worker's slots, and whether it is draining, in the session's row, where other servers read them.
+
+        The write is not awaited, because an old value does no harm.
+        """
         connection_id = self._connection.connection_id
         capacity, draining = self.offers.capacity.slots, self.drains.has_begun
         self._background.spawn(
@@ -218,8 +221,9 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # A worker that lets a lease expire is marked as silent. `reason` does not always reveal that: if a task's
-            # event caused this call, it is the task's new state, such as CANCELED. So the lease's time is checked too.
+            # A worker that lets a lease expire is marked as silent. Usually `reason` is then LEASE_LOST. But if the
+            # task's event arrives before the timer, `reason` is the task's new state, such as CANCELED. So the lease's
+            # time is checked too.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.

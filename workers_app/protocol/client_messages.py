@@ -46,7 +46,8 @@ LOG_LINES_DROPPED_MAX: Final = 1_000_000
 _FENCING_TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _FENCING_TOKEN_MAX: Final = 2**63 - 1
 _ECHO_LENGTH_MAX: Final = 64  # of a malformed `attempt_id`, which the reply echoes and must keep short
-# The fast path reads `JsonNode.plain`, a decoded JSON value in which each number is a string: a marker and its digits.
+# The most common items skip the full validation, on a *fast path* (see `_items`). That path reads `JsonNode.plain`,
+# a decoded JSON value in which each number is a string: a marker and its digits.
 # This maps the strings for 0 to 100 to their integers, so one lookup both checks and converts a percentage.
 _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _REF_MEMBERS: Final = ("attempt_id", "fencing_token")
@@ -95,16 +96,17 @@ class Hello:
     capacity: int
     queue_ids: tuple[str, ...]
     handlers: tuple[Capability, ...]
-    resource_keys: bool
-    normal_reserved_slots: int
-    session_id: str | None
+    resource_keys: bool  # accepts tasks that have a resource key
+    normal_reserved_slots: int  # under STRICT, the slots that tasks with a priority above 0 may not use
+    session_id: str | None  # the session to resume
     sdk: str | None
     start_on_offer: bool = False  # runs every offered task immediately
     steps: bool = False  # supports recorded steps
     logs: bool = False  # can send its handlers' log output
     late_results: bool = False  # its late successes may resolve UNKNOWN tasks
     inquiries: bool = False  # answers inquiries
-    declarations: Mapping[Capability, Declaration] = field(default_factory=dict)  # of the handlers that have one
+    # The handlers that are atomic or have a reconcile function, so that the worker can answer inquiries about them.
+    declarations: Mapping[Capability, Declaration] = field(default_factory=dict)
 
     def check_policy(self, policy: Policy) -> None:
         """Raises ProtocolError if `normal_reserved_slots` does not fit the namespace's policy."""
@@ -379,7 +381,8 @@ def _bare_item(node: JsonNode) -> Item:
 def _release_item(node: JsonNode) -> Item:
     fields = read_object(node, required=_REF_MEMBERS, optional=("unstarted",))
     ref = _ref(fields)
-    # The claim has started the attempt, but the worker never ran it. The server treats that like an unsent offer.
+    # `unstarted` means that the claim has started the attempt, but the worker never ran it. The server treats that like
+    # an offer that it never sent.
     ref.unsent = fields.boolean("unstarted") or False
     return Item(ref)
 
@@ -449,6 +452,7 @@ def _finish_item(node: JsonNode) -> FinishItem:
     if wait is not None:
         item.wait, wait_fault = _wait(wait)
     item.postponed = fields.boolean("postponed") or False
+    # `error` makes the wait a retry, and `postponed` a delay by the worker. Both can only wait until a time.
     waits_for_others = item.wait is not None and (item.wait.signals or item.wait.children)
     if waits_for_others and (item.error or item.postponed):
         wait_fault = InvalidArgument.field("wait", "must have only until if the item has error or postponed")
@@ -551,7 +555,7 @@ def _raw(fields: Fields, name: str) -> str | None:
 
 def _text(node: JsonNode) -> str:
     """Reads a string. Unlike `read_string`, it allows U+0000, so a traceback with one does not close the connection."""
-    return node.text if node.kind == "string" else read_string(node)
+    return node.text if node.kind == "string" else read_string(node)  # `read_string` raises the usual error.
 
 
 def _text_fault(text: str, length_max: int) -> str | None:

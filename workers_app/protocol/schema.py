@@ -146,6 +146,8 @@ def _values() -> dict[str, Schema]:
             {"details": _any_json(f"At most {limits.ERROR_DETAILS_BYTES_MAX} bytes.")},
         ),
         "lost": _item("LOST"),  # the result for an attempt that the worker no longer has
+        # An interrupted attempt's external calls may still arrive. Until this time has passed, a worker's finding that
+        # the attempt had no effect (NOT_DONE) is therefore not final.
         "waiting_time": integer(
             0, limits.RECONCILE_AFTER_MS_MAX, description="Milliseconds before an inquiry's NOT_DONE counts."
         ),
@@ -153,7 +155,12 @@ def _values() -> dict[str, Schema]:
 
 
 def _client_messages() -> dict[str, Schema]:
-    """The schemas of the worker's messages by name, apart from those about inquiries."""
+    """The schemas of the worker's messages by name, apart from those about inquiries.
+
+    `resize` changes how many tasks the worker takes, and `drain` stops its offers. The messages with `items` act on
+    attempts: `start` a reserved one, `release` one that has not run, `renew` a lease, record a `step` or `log` lines,
+    or `finish` with an outcome.
+    """
     held_items = _items(ref("held_item"))
     flag = {"type": "boolean", "default": False}
     progress = exact_object({"percent": integer(0, 100)}, {"message": _text(limits.PROGRESS_MESSAGE_LENGTH_MAX)})
@@ -371,7 +378,11 @@ def _welcome() -> Schema:
 
 
 def _inquiry_messages() -> dict[str, Schema]:
-    """The schemas of the messages about inquiries, in both directions."""
+    """The schemas of the messages about inquiries, in both directions.
+
+    The server sends `inquiries_due`. The worker asks for one with `inquire`, and gets it in `inquired`. It reports its
+    finding in `answer`, which the server confirms with `answered`.
+    """
     inquiry = exact_object(
         {
             "inquiry_id": ref("id"),

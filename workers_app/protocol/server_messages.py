@@ -107,7 +107,7 @@ def welcome(
 
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
-    """Sends a claimed task to the worker."""
+    """Offers a claimed task to the worker. `capability` is the name and version of its handler."""
     task = claimed.task
     is_running = task.state is TaskState.RUNNING  # the claim has started it already
     lease_until = _timestamp(task.lease_until)
@@ -206,6 +206,7 @@ def answer(
 def _item_with_steps(result: Result) -> str:
     """Returns the JSON text of an item, with the steps that earlier attempts of its task have recorded."""
     members = _item(result)
+    # Only the result of a start has steps. In a finish's result, that is `next`: the start of the following attempt.
     if result.next is not None:
         del members["next"]
         return _splice(members, "next", _item_with_steps(result.next))
@@ -276,7 +277,7 @@ def error(*, code: str, message: str, re: int | None = None) -> str:
 
 
 def _present(**members: Any) -> dict[str, Any]:
-    """Returns the members that are not None."""
+    """Returns the members that are not None. Callers write `value or None` to leave out a false or empty value too."""
     return {name: value for name, value in members.items() if value is not None}
 
 

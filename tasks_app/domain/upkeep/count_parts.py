@@ -24,7 +24,7 @@ from tasks_app.runtime.failure_backoff import is_lock_error, short_lock_timeout
 
 STEP_SECONDS: Final = 1.0
 FOLD_SECONDS: Final = 5
-IDLE_CHECK_SECONDS: Final = 15.0  # for the parts that other processes have left
+IDLE_CHECK_SECONDS: Final = 15.0  # A server that writes no parts looks this often for those of other servers.
 QUEUES_PER_TRANSACTION: Final = 50
 
 
@@ -43,9 +43,7 @@ class PartUpkeep:
 
     def step(self) -> None:
         """Folds the parts that are due. Then opens parts for the queues that this server changed without one."""
-        changed_queues = (
-            count_parts.this_process.take_written()
-        )  # the queues whose counts it changed since the last step
+        changed_queues = count_parts.this_process.take_written()  # by this server, since the last step
         without_part = [queue_id for queue_id in changed_queues if queue_id not in count_parts.this_process.parts]
         self._fold_if_worth_checking(has_written_parts=len(without_part) < len(changed_queues))
         if without_part:
@@ -68,8 +66,8 @@ class PartUpkeep:
     def fold_due(self) -> None:
         """Folds the parts of the queues that are due.
 
-        If a release that ignores parts may have made a queue's counts wrong, the queue needs a recount. Its parts are
-        closed instead.
+        A server before 1.8.0 ignores parts, so it can make the counts of a queue with parts wrong. If that may have
+        happened, the queue needs a recount (`limits/recounts.py`), and its parts are closed instead of folded.
         """
         with reading() as tx:
             queue_rows = tx.rows(*self._queues_with_parts)

@@ -54,7 +54,8 @@ def _check(tx: Tx, erasure: Erasure) -> None:
         # If the task has ended since it was read, the ledger has changed `due_at`, and that time must be kept.
         erasure_row.filter(due_at=erasure.due_at).update(due_at=now + pause)
         return
-    # The task may need its payload again if it has changed since it was read, for example if its replay was undone.
+    # Erase only if the task is still at the revision that was read. After a change it may need its payload again, for
+    # example if an operator has undone its replay, so that it can be replayed once more.
     unchanged = Task.objects.filter(pk=task.pk, revision=task.revision)
     if unchanged.update(payload="null", error=_code_only(task.error), erased_at=tx.now_us):
         _erase_reports(task)
@@ -83,8 +84,8 @@ def _mark_replay_and_children(tx: Tx, task: Task) -> None:
 def _needs_payload(tx: Tx, task: Task) -> bool:
     """Returns whether a run, a replay, the parent or a follow-up task may still read the payload.
 
-    A parent may compare its children's payloads when it resumes a gather. The follow-up tasks, `on_failure` and
-    `on_settled`, get this task's payload.
+    A parent that gathers the results of its children may compare their payloads when it resumes. The follow-up tasks,
+    `on_failure` and `on_settled`, get this task's payload.
     """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
@@ -92,10 +93,10 @@ def _needs_payload(tx: Tx, task: Task) -> bool:
 
 
 def _awaits_on_failure(task: Task) -> bool:
-    """Whether the task ended without success, and no worker has confirmed that failure yet."""
+    """Whether the task ended without success, and a worker has yet to handle that failure for `on_failure`."""
     if task.state == TaskState.SUCCEEDED:
         return False
-    # A confirmed failure has either no row, or a row that is marked as CONFIRMED.
+    # When a worker confirms that it has handled a failure, the `Failure` row is deleted or marked as CONFIRMED.
     return Failure.objects.filter(pk=task.pk).exclude(watch_id=CONFIRMED).exists()
 
 
@@ -153,7 +154,7 @@ def _erase_progress_messages(task: Task) -> None:
 
 
 def _outcome_only(late_report: str | None) -> str | None:
-    """Returns the stored late report with its outcome, but without its other members."""
+    """Keeps only the outcome of a late report: the JSON that a worker sent after its attempt had already ended."""
     if not late_report:
         return late_report
     return json.dumps({"outcome": json.loads(late_report)["outcome"]})

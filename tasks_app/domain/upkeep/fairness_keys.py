@@ -83,8 +83,9 @@ class KeyUpkeep:
     def _check_page_if_due(self, queue_id: str) -> bool:
         """Like `_check_page`, but pauses between the pages of a queue that several nodes serve.
 
-        The rows of such a queue always lag a little (`fairness/deferred.py`). Nearly every comparison then ends in a
-        correction, which takes the queue's lock.
+        The backlog rows of such a queue always lag a little (`fairness/deferred.py`). Nearly every comparison ends in
+        a correction, so without the pause this job would keep taking the queue's lock. For the same reason, it returns
+        False for such a queue: True would ask for the next page at once.
         """
         if not deferred.applies_to(queue_id):  # Only this node serves the queue.
             self._paused_until.pop(queue_id, None)
@@ -96,7 +97,10 @@ class KeyUpkeep:
         return False
 
     def _check_page(self, queue_id: str) -> bool:
-        """Corrects the queue's next page of keys. Returns True if it was wrong and more pages follow."""
+        """Corrects the backlog rows of the queue's next keys. Returns True if a row was wrong and more keys follow.
+
+        If no unfinished task has a key any more, it also clears the queue's `has_fairness_keys`.
+        """
         after = self._last_key.pop(queue_id, "")
         with reading() as tx:
             changes, last_key = _read_page(tx, queue_id, after)
@@ -104,7 +108,7 @@ class KeyUpkeep:
         if is_wrong:
             run_transaction(partial(_correct, queue_id=queue_id, changes=changes))
         is_empty_first_page = not after and not changes
-        if last_key is not None:
+        if last_key is not None:  # More keys may follow.
             self._last_key[queue_id] = last_key
         elif is_empty_first_page and not _has_unfinished_keys(queue_id):
             run_transaction(partial(_clear_has_fairness_keys, queue_id=queue_id))
@@ -184,7 +188,8 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
         if last_key is None or key <= last_key:
             changes.of(queue_id, key)  # This adds the key to those that are compared.
     for key, (_, lane, handler_ref, tier) in zip(task_keys, tasks, strict=True):
-        if lane in _CLAIMABLE and (last_key is None or key < last_key):
+        has_read_all_its_tasks = last_key is None or key < last_key
+        if lane in _CLAIMABLE and has_read_all_its_tasks:
             changes.note_claimable(queue_id, key, Group(lane, handler_ref, tier))
     if last_key is not None:  # The page may end among this key's tasks, so its groups are read separately.
         changes.of(queue_id, last_key).groups.update(_groups_of(tx, queue_id, last_key))
@@ -214,7 +219,10 @@ def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
 
 
 def _correct(tx: Tx, queue_id: str, changes: KeyChanges) -> None:
-    """Recomputes the rows. A task that was claimed meanwhile can leave an empty row, which the next claim removes."""
+    """Recomputes the backlog rows, and wakes the claims, because a missing row may have hidden tasks from them.
+
+    If a task was claimed after the page was read, this can write a row without tasks. The next claim removes that row.
+    """
     backlogs.apply(tx, changes)
     hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=Queue.objects.get(pk=queue_id).namespace_id, queue_id=queue_id)
     tx.after_commit(lambda: publish(hint))

@@ -132,7 +132,7 @@ _PARTS: Final[dict[str, Any]] = {
     "drifts": Drift,
     "application_drifts": Drift,
 }
-# Stands for the previous observation when there is none.
+# Stands for the previous observation when there is none. All its fields are empty or zero.
 _EMPTY: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, None)
 
 
@@ -307,7 +307,10 @@ def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, i
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
-    """Returns the queues with their counts of tasks that are not due. Like `_tiers`, it counts short queues first."""
+    """Returns the queues, in the same order, with their counts of delayed tasks and of tasks that wait for a retry.
+
+    `queues` is sorted longest first. It is counted in reverse, so that a long queue cannot use up `ROWS_MAX`.
+    """
     rows_left = ROWS_MAX
     shortest_first = []
     for queue in reversed(queues):
@@ -368,7 +371,7 @@ def _applications() -> tuple[ApplicationLoad, ...]:
 def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
     """Compares the counters of the next few queues with their tasks, and returns `drifts` and `drift_after`.
 
-    A drift is kept until its queue is compared again.
+    The drifts that earlier observations found in other queues stay in the result until those queues are compared again.
     """
     # While an old snapshot is open, PostgreSQL keeps the dead rows of ended tasks, and a count would read them all.
     if bookmarks.has_old_snapshot:
@@ -385,7 +388,7 @@ def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
 
 
 def _application_drifts() -> tuple[Drift, ...]:
-    """Compares all applications at once, with the counters of their queues."""
+    """Returns the applications whose counters differ from the sum of their queues' counters."""
     of_queues = "SELECT COALESCE(SUM(q.{0}), 0) FROM orbit_queue q WHERE q.application_id = a.application_id"
     differences = ", ".join(f"a.{name} - ({of_queues.format(name)})" for name in ("unfinished", "running"))
     with reading() as tx:  # A count part adds the same to its queue and its application, so parts are left out.

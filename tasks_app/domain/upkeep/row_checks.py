@@ -156,9 +156,10 @@ def revisions() -> Iterator[Finding]:
 
 def receipts() -> Iterator[Finding]:
     """Checks that each receipt has its task, ACCEPTED event and audit entry, unless retention may have deleted them."""
+    # Each of these is the time before which retention may have deleted that kind of row.
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
-    audit_from = submissions_audited_from()  # Retention may have deleted the entries of earlier submissions.
+    audit_from = submissions_audited_from()
     rows = walk(
         "SELECT r.idempotency_key, r.created_at, r.task_id, t.task_id,"
         " CASE WHEN t.namespace_id = r.namespace_id AND t.queue_id = r.queue_id THEN 1 ELSE 0 END,"
@@ -188,9 +189,9 @@ def receipts() -> Iterator[Finding]:
 def lanes() -> Iterator[Finding]:
     """Checks that only the first waiting tasks of a resource key are claimable, one for each free permit.
 
-    A free permit without a claimable task is an error, unless a recheck is scheduled. A claimable task without a permit
-    is harmless: the claim detects it when it locks the key, and holds the task back. A key's tasks are checked
-    separately for each queue and handler.
+    It is a fault if tasks are blocked (HELD) while a free permit has no claimable task, unless the key's `recheck_at`
+    says that maintenance will sort them again. A claimable task without a permit is harmless: the claim detects it when
+    it locks the key, and blocks the task. A key's tasks are checked separately for each queue and handler.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
@@ -239,7 +240,8 @@ class _Waiter(NamedTuple):
 def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
     """Describes the fault if a blocked task of the key comes before a claimable one.
 
-    It compares the last claimable task with the first blocked one. One statement reads both, from one snapshot.
+    It compares the last claimable task with the first blocked one. One statement reads both, from one snapshot. It is
+    no fault if a recheck of the key is scheduled, because the recheck puts the tasks into the right lanes.
     """
     select = (
         "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"
@@ -261,7 +263,7 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
 
 
 def feed() -> Iterator[Finding]:
-    """Checks each namespace's feed head, the row with the last position assigned. No event may be beyond it."""
+    """Checks that each namespace has a row with its event feed's last position, and that no event is beyond that."""
     with reading() as tx:
         rows = tx.rows(
             "SELECT n.namespace_id, h.position, (SELECT MAX(e.position) FROM orbit_event e"

@@ -40,6 +40,7 @@ def check() -> Iterator[Finding]:
 
 
 def _check_tasks() -> Iterator[Finding]:
+    # A placeholder never starts, so it needs no place.
     # `walk` runs the query for one range of IDs at a time, and fills the two `%s` with the bounds of the range.
     tasks = walk(
         f"SELECT t.task_id, t.state, {KEEPS_PLACE_SQL} AND NOT {IS_PLACEHOLDER_SQL}, s.head_id,"
@@ -51,7 +52,8 @@ def _check_tasks() -> Iterator[Finding]:
     # `cannot_start` is true if the task waits for an earlier one or has failed. All but the head must be like that.
     for task_id, state, needs_place, head_id, cannot_start, recheck_at in tasks:
         if task_id == head_id and recheck_at is not None:
-            continue  # A head can keep its place after it has ended, while its code still runs.
+            # A head can keep its place after it has ended, while its code still runs. The recheck will remove it.
+            continue
         has_place = head_id is not None  # The query reaches the sequence only through the task's place.
         if bool(needs_place) != has_place:
             text = f"is {state}, but has {'no' if needs_place else 'a'} place in its sequence"
@@ -82,7 +84,7 @@ def catch_up_with_older_servers() -> None:
         with reading() as tx:
             if not tx.rows(older_servers.any_active_sql(tx)):
                 return
-            outdated, after = find_outdated(tx, after, 0, _PAGE_SEQUENCES)
+            outdated, after = find_outdated(tx, after, cutoff=0, size=_PAGE_SEQUENCES)
         if outdated:
             run_idempotent_transaction(partial(request_rechecks, sequence_ids=outdated, cutoff=0))
             recheck_expected.set()  # Tells this process that there are rechecks to do.

@@ -58,7 +58,8 @@ def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, boo
     rows: list[tuple[str, str, str, bool]] = []
     # MariaDB cannot seek with `(a, b, c) > (x, y, z)`, so three queries continue after `after`: one for the later tasks
     # of its tag, one for the later tags of its namespace, and one for the later namespaces.
-    # Each query fixes the first `equal` columns of `_KEY`, and requires the next column to be greater.
+    # Each query fixes the first `equal_count` columns of `_KEY`, and requires the next column to be greater. At the
+    # start of a pass, only the last query is needed.
     equal_column_counts = list(reversed(range(len(_KEY)))) if after else [0]
     for equal_count in equal_column_counts:
         where = "".join(f" AND {column} = %s" for column in _KEY[:equal_count]) + f" AND {_KEY[equal_count]} > %s"

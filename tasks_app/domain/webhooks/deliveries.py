@@ -44,6 +44,7 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 SENT_STATES: Final = (*sorted(FINAL_STATES), TaskState.UNKNOWN)
+# An event's type is usually its new state. If a reconciliation has ended an UNKNOWN task, the type is RECONCILED.
 _SENT_TYPES: Final = {*(state.value for state in SENT_STATES), EventType.RECONCILED.value}
 TIMEOUT_MS: Final = 15_000
 LEASE_SECONDS: Final = 30
@@ -53,7 +54,7 @@ PAGE_EVENTS: Final = 500
 RETRY: Final = RetryPolicy.safe(initial_backoff_ms=1_000, max_backoff_ms=300_000, multiplier=2)
 PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600  # A webhook that has failed for this long is paused.
 RECENT_MAX: Final = 20  # deliveries that a webhook's row remembers
-_GONE: Final = "410"  # the receiver asks for no more deliveries
+_GONE: Final = "410"  # With this HTTP status, the receiver asks for no more deliveries.
 _IPV6_INTERNET: Final = ip_network("2000::/3")  # the range from which public IPv6 addresses are assigned
 _6TO4: Final = ip_network("2002::/16")  # holds an IPv4 address, perhaps a private one
 
@@ -62,7 +63,7 @@ assert TIMEOUT_MS < LEASE_SECONDS * 1000, "no other node begins while a request 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """One request to a webhook. `answer` is an HTTP status, or why there was none."""
+    """One HTTP request to a webhook, unrelated to a Celery delivery. `answer` is its status, or why it got none."""
 
     at: int
     type: str
@@ -150,7 +151,7 @@ def due() -> list[Due]:
 
 def deliver(due_hook: Due) -> None:
     """Sends new events in order, until none is left, a request fails or `TURN_SECONDS` have passed."""
-    lease_until = _store(due_hook.webhook_id, due_hook.next_at)  # Takes the lease, unless another server was first.
+    lease_until = _store(due_hook.webhook_id, due_hook.next_at)  # Takes the lease, unless another node was first.
     hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=due_hook.webhook_id).first()
     if lease_until is None or hook is None:
         return
@@ -199,7 +200,10 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
 
 
 def _store(webhook_id: str, lease_until: int, *, wait_ms: int = LEASE_SECONDS * 1000, **columns: Any) -> int | None:
-    """Records progress and keeps other servers from the webhook for `wait_ms`; returns the new `next_at`.
+    """Writes `columns`, sets the webhook's `next_at` to `wait_ms` from now, and returns that time.
+
+    The default `wait_ms` takes or renews the lease. Any other releases it: any node may deliver once the wait is over.
+    `lease_until` is the `next_at` that this node last read or wrote.
 
     Writes nothing and returns None if another node has taken the webhook, or it was paused or removed.
     """

@@ -19,7 +19,7 @@ from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX, WE
 from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.wire.printable import printable_fault
 
-OVERLAP_SECONDS: Final = 24 * 3600  # after a rotation both secrets sign
+OVERLAP_SECONDS: Final = 24 * 3600  # how long the old secret still signs messages after a rotation
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +118,12 @@ def resume(operator: Operator, hook: Webhook, *, skip: bool) -> None:
 
 
 def remove(operator: Operator, hook: Webhook, *, reason: str) -> None:
-    _change(operator, hook, "webhook.remove", None, reason=reason)
+    _change(operator, hook, "webhook.remove", columns=None, reason=reason)  # None deletes the row.
 
 
 def send_test(operator: Operator, hook: Webhook) -> Delivery:
     """Sends one message of the type `orbit.test` now, and waits for the response."""
-    _change(operator, hook, "webhook.test", {})  # Checks the permission, and writes the audit entry.
+    _change(operator, hook, "webhook.test", columns={})  # Checks the permission, and writes the audit entry.
     now = instants.process_now_us()
     return send(hook, ids.new_id(now), "orbit.test", owner_names(hook), at=now)
 

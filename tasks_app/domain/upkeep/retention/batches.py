@@ -1,5 +1,8 @@
 """Deletes the expired rows of one kind, in batches that hold their locks only briefly.
 
+A batch reads the next rows, and deletes the expired ones in one transaction. It deletes them in *chunks* of a few rows,
+and commits early if its time runs out. A row has expired if it is from before the *cutoff* and nothing needs it.
+
 Batches are timed with a `WorkClock`, which leaves out network round trips. A smaller batch needs just as many of them,
 so a distant database would otherwise shrink the batches for no gain.
 """
@@ -82,7 +85,9 @@ class _BatchRunner:
         if self._kind.save_position and continue_after is not None and not self._dry_run:
             self._kind.save_position(continue_after)
 
+        # Size the next read by how long it would have taken to delete all the expired rows of this one.
         self._read_rows = pacing.rows_of_next_read(self._read_rows, took=seconds_for_all_expired)
+        # A row that was tried but not deleted, for example because it was locked, must be read again later.
         needs_revisit = found.needs_revisit or deletion.deleted_rows != deletion.tried_rows
         return Batch(deletion.deleted_rows, clock.seconds(), deletion.locked_seconds, continue_after, needs_revisit)
 
@@ -98,8 +103,8 @@ class _BatchRunner:
 
     def _delete(self, row_ids: Sequence[Any], clock: WorkClock) -> _Deletion:
         deletion = run_transaction(partial(self._delete_in_chunks, row_ids, clock))
-        # On SQLite, every other write waits for the batch, so its first chunk stays small. What takes long there is
-        # reading pages from disk, which the last batch's speed does not predict.
+        # This batch's speed sets the size of the next batch's first chunk, except on SQLite. There, all other writes
+        # wait for a batch, and one that must read pages from disk is unpredictably slow. So the chunk stays small.
         if not backend_of(connection).dialect.has_single_writer:
             self._first_chunk_rows = pacing.rows_of_first_chunk(deletion.tried_rows, took=deletion.work_seconds)
         telemetry.PRUNED.labels(kind=self._kind.name).inc(deletion.deleted_rows)

@@ -30,7 +30,10 @@ GENERATED_KEYS: Final = "generated keys"  # the name of their kind in retention
 
 
 def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the records of direct keys whose tasks were deleted early."""
+    """Finds the records of direct keys whose tasks were deleted early, among the `size` records after the ID `after`.
+
+    Only records from before the time `cutoff` are read. If generated keys have no period of their own, it finds none.
+    """
     days = short_history.generated_key_days()
     if days is None:
         return Found([], continue_after=None)
@@ -62,6 +65,7 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
     generated_ids = sorted(record.pk for record in released_records if is_outbox_key(record.idempotency_key))
 
     def delete_records(tx: Tx) -> int:
+        # After a restore, this tells recovery that retention has deleted the tasks up to this ID. They were not lost.
         short_history.note_deleted(max(deleted_task_ids))
         where = f"record_id IN ({dialect.placeholders(generated_ids)})"
         return tx.execute(f"DELETE FROM orbit_idempotency_record WHERE {where}", generated_ids)
@@ -84,7 +88,8 @@ def _floor_of_early_deletions(succeeded_days: int) -> str:
     """Returns the ID above which a missing task counts as succeeded and deleted early.
 
     If other tasks are kept for 30 days, for example, a missing task that was created 10 days ago must have succeeded.
-    One from 40 days ago may have failed, so its key stays for the usual period.
+    One from 40 days ago may have failed, so its key stays for the usual period. If succeeded tasks are kept at least as
+    long as the others, there is no such bound, and every missing task counts.
     """
     tasks_days = settings.ORBIT.retain_tasks_days
     if succeeded_days >= tasks_days:

@@ -1,4 +1,8 @@
-"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters."""
+"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters.
+
+Retention calls `find_tasks` to read the `size` tasks after the ID `after`, and passes the expired ones to
+`delete_tasks`. `cutoff` is the time at which the retention period begins: only a task that ended earlier can expire.
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -34,7 +38,7 @@ def dead_letters_days() -> int:
 
 def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Finds the expired tasks that no replay, sequence or parent still needs."""
-    now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
+    now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)  # the cutoff plus the period, usually the present
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     tasks = [_OldTask(*row) for row in rows]
@@ -92,7 +96,9 @@ def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
     """Leaves out the children whose results may be read again: by an unfinished parent, or by a parent's replay."""
     parents = dict(Child.objects.filter(child_id__in=task_ids).values_list("child_id", "parent_id"))
     with_parent_ids = [(task_id, parents.get(task_id)) for task_id in task_ids]
+    # This returns the first ID of each pair whose second task, here the parent, has ended or does not exist.
     without_unfinished_parent = queries.of_ended_tasks(with_parent_ids, as_of=now_us)
+    # If a parent has steps and ended without success, its replay would read its children and their replays. They stay.
     all_parents = workflow_children.parents_of_replays(task_ids) | parents
     return workflow_children.deletable_among(without_unfinished_parent, all_parents)
 

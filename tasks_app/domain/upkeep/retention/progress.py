@@ -45,7 +45,10 @@ class Progress:
         return self._is_outdated() or database_now_us() >= self.revisit_at
 
     def begin_revisit(self) -> None:
-        """Returns to the rows that had to stay, and may have expired since."""
+        """Forgets where the last round stopped, so that this round starts at `revisit_after`.
+
+        After a change of the settings or the clock, `revisit_after` may be wrong too, so every row is read again.
+        """
         if self._is_outdated():
             self.periods = _configured_periods()
             self.revisit_after = {}
@@ -53,7 +56,7 @@ class Progress:
         self.revisit_at = database_now_us() + REVISIT_US
 
     def mark_scanned(self, kind_name: str) -> None:
-        """Notes, until the next revisit, that a kind's whole table has been read. Only the entry's presence counts."""
+        """Notes that a kind's whole table has been read. The next revisit clears `continue_after`, and so this note."""
         self.continue_after[kind_name] = ""
 
     def was_scanned(self, kind_name: str) -> bool:

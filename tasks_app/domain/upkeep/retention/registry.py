@@ -19,6 +19,12 @@ submission audit  SUBMISSION_AUDIT          the entry         the task has ended
 cancels           AUDIT                     the creation of the standing cancel
 bulk              AUDIT                     the confirmation of the bulk operation
 throughput        two weeks at most         the start of the measured time
+
+The rows are idempotency records (receipts, generated keys), the records of a schedule's runs (firings), deleted
+schedules (plans), debounce groups (bursts), and calls that joined an existing task by its unique key (joined calls).
+
+A `Kind` has a name, a function that returns its period in days, and the functions that find and delete its expired
+rows. Its `Scan` says whether a round continues where the last one stopped; by default it starts at the first row.
 """
 
 from django.conf import settings
@@ -55,6 +61,7 @@ _BUILT_IN_KINDS = (
     ),
     Kind(
         "succeeded",
+        # `succeeded_days` is None if succeeded tasks have no period of their own. The kind then finds nothing.
         lambda: short_history.succeeded_days() or settings.ORBIT.retain_tasks_days,
         succeeded_tasks.find_succeeded,
         succeeded_tasks.delete_succeeded,
@@ -78,11 +85,12 @@ _BUILT_IN_KINDS = (
         lambda: settings.ORBIT.retain_tasks_days,
         simple_kinds.find_firings,
         deleting_from("orbit_plan_firing", "id"),
-        start_after=0,
+        start_after=0,  # The IDs of firings are integers.
     ),
     Kind("deleted plans", old_tasks.dead_letters_days, deleted_plans.find, deleted_plans.delete, Scan.ONCE_PER_REVISIT),
     expiring_with_newest_task("bursts", Burst, "orbit_burst", "burst_id"),
     expiring_with_newest_task("unique keys", UniqueKey, "orbit_unique_key", "key_id"),
+    # This kind deletes nothing itself. It uses the rounds to find sequences that are stuck, and has them repaired.
     Kind("sequences", lambda: 0, simple_kinds.find_outdated_sequences, sequences.request_rechecks),
     Kind(
         "joined calls",

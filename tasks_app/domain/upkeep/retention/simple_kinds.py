@@ -1,4 +1,9 @@
-"""Finds and deletes the rows that expire by their age, or by the end of one task, or by both."""
+"""Finds and deletes the rows that expire by their age, or by the end of one task, or by both.
+
+`registry.py` builds kinds of retention from these functions. A kind's `find` reads the `size` rows after the ID
+`after`, and returns the expired ones and the ID to continue after. Retention passes those rows to the kind's `delete`.
+`cutoff` is the present time minus the kind's period, and `assumed_now` adds the period again.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -62,7 +67,7 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
         expired_ids = _of_tasks_ended_before(unneeded_rows, cutoff)
         return queries.delete_rows(tx, table, id_column, expired_ids) if expired_ids else 0
 
-    return Kind(name, lambda: 0, find, delete)
+    return Kind(name, lambda: 0, find, delete)  # The period is 0 days, so `cutoff` is the present.
 
 
 def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int) -> list[str]:
@@ -88,6 +93,6 @@ def find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def find_outdated_sequences(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the sequences whose head was ended by a server of a release that does not know sequences."""
+    """Finds the sequences that are stuck, because a server before 1.9.0 ended their head without starting the next."""
     sequence_ids, continue_after = sequences.find_outdated(tx, after, cutoff, size)
     return Found(sequence_ids, continue_after)

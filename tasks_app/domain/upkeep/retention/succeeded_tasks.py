@@ -1,4 +1,9 @@
-"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries."""
+"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries.
+
+Retention calls `find_succeeded` to read the `size` tasks after the ID `after`, and passes the expired ones to
+`delete_succeeded`. `cutoff` is the present time minus that period. `short_history` works out the period, which is None
+if succeeded tasks are kept like all others, and stores the highest ID that was deleted early.
+"""
 
 from collections.abc import Collection, Sequence
 
@@ -45,8 +50,8 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Finds the succeeded tasks that should have been deleted by now, for `overdue.is_behind`.
 
-    That caller makes only a few reads, and the table begins with weeks of failed tasks. So this starts after the newest
-    succeeded task that was deleted.
+    That caller makes only a few reads, and the table begins with weeks of failed tasks. So the first read, whose
+    `after` is empty, starts after the newest succeeded task that was deleted.
     """
     return find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
@@ -58,7 +63,7 @@ def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     if not locked_ids:
         return 0
     deleted = delete_locked_tasks(tx, tags_by_task, run_first=_delete_history_statements(tx, locked_ids))
-    short_history.note_deleted(max(locked_ids))  # This comes last, because relays wait for the row that it locks.
+    short_history.note_deleted(max(locked_ids))  # Last, because it locks a row that relays' requests update too.
     return deleted
 
 
@@ -66,6 +71,7 @@ def _needed_attention(task_ids: Collection[str]) -> set[str]:
     """Returns the tasks that were once UNKNOWN, or on which an operator acted. They stay as long as other tasks."""
     if not task_ids:
         return set()
+    # Submissions and signals are audited too, but they are routine if a program or Orbit itself has sent them.
     routine = Q(actor_kind__in=SUBMISSION_ACTORS, action__in=[*SUBMISSION_ACTIONS, Operation.TASK_SIGNAL])
     with_operator_action = _audit_entries(task_ids).exclude(routine).values_list("object_id", flat=True)
     were_unknown = _events(task_ids).filter(state=TaskState.UNKNOWN).values_list("task_id", flat=True)

@@ -15,7 +15,7 @@ from rest_framework.request import Request
 from tasks_app import limits
 from tasks_app.api.description.openapi import Returns, operation
 from tasks_app.api.endpoints import Endpoint, reason_of
-from tasks_app.api.requests.cursors import sign_cursor, tag_binding, unsign_cursor
+from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
 from tasks_app.domain.tasks.controls import bulk_cancellation
@@ -102,17 +102,17 @@ class TasksCancel(Endpoint):
 
         They include `is_dry_run`, because a real run that continued from a dry run's cursor would skip tasks.
 
-        During an upgrade, a server of an earlier release may get the next request. It accepts the cursor only if it
-        builds the same list, so filters that it does not know must appear only if they are set.
+        During an upgrade, a server of 1.9.0 may get the next request. It accepts the cursor only if it builds the same
+        list, so a filter that it does not know must appear only if it is set.
         """
-        *filters, fairness_key, tag = astuple(task_filter)
-        if fairness_key is not None:
-            filters.append(fairness_key)
+        *filters, tag, _in_sequence = astuple(task_filter)  # This route has no filter by sequence.
+        if tag is not None:
+            filters.append(tag)
         # The scopes TASK and CHILDREN appear as False and True, as they do in earlier releases.
         descendants: str | bool = scope is Scope.CHILDREN
         if scope is Scope.TREE:
             descendants = "tree"
-        return ["cancel", self.principal.namespace_id, *filters, descendants, is_dry_run, *tag_binding(tag)]
+        return ["cancel", self.principal.namespace_id, *filters, descendants, is_dry_run]
 
 
 def _scope(fields: Fields) -> Scope:

@@ -73,7 +73,8 @@ def _describe_loss(task: Task, attempt: Attempt) -> str:
     loss = f"{why}: the lease of attempt {number} expired before {worker} reported an outcome"
     if attempt.late_report is None:
         return loss
-    return f"{loss}. It later reported {attempt.late_report.outcome}: see orbit --json task attempts {task.task_id}"
+    command = f"{session.program} --json task attempts {task.task_id}"
+    return f"{loss}. It later reported {attempt.late_report.outcome}: see {command}"
 
 
 def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:

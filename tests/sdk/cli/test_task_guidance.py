@@ -5,6 +5,9 @@ from typing import Any
 
 import pytest
 
+from orbit_sdk.cli.project import PROJECT_PROGRAM, Project
+from orbit_sdk.cli.root import run
+from orbit_sdk.credentials import Credentials
 from orbit_sdk.tasks.controls import signal_key
 from tests.sdk.cli.conftest import Orbit
 from tests.sdk.fake_api import NOW, TASK, FakeApi, queue_object, task_object
@@ -209,6 +212,16 @@ def test_show_mentions_the_late_report_of_a_lost_worker(api: FakeApi, orbit: Orb
     api.page({**attempt(1, "LOST"), "late_report": {"outcome": "SUCCEEDED", "received_at": NOW}})
 
     assert "It later reported SUCCEEDED" in shown(orbit)["cause"]
+
+
+def test_in_a_project_the_hint_names_the_projects_command(api: FakeApi, orbit: Orbit, capsys) -> None:
+    api.task(state="UNKNOWN", attempts=1, losses=1)
+    api.page()
+    api.page({**attempt(1, "LOST"), "late_report": {"outcome": "SUCCEEDED", "received_at": NOW}})
+
+    run(["task", "show", TASK], Project(PROJECT_PROGRAM, Credentials.from_env, list))
+
+    assert f"see {PROJECT_PROGRAM} --json task attempts {TASK}" in capsys.readouterr().out
 
 
 def test_show_says_that_a_worker_still_reports_the_task(api: FakeApi, orbit: Orbit) -> None:

@@ -39,7 +39,8 @@ def test_no_call_passes_a_halted_head(tmp_path):
 
         project.manage("orbit_cli", "queue", "limits", "default", "--max-unfinished", "0")
         second = web(f"{BOOK}.enqueue(2).id")
-        assert "the sequence ledger is halted" in project.manage("orbit_cli", "status")
+        status = project.manage("orbit_cli", "status")
+        assert "the sequence ledger is halted; `python manage.py orbit_cli sequence halted`" in status
         (head,) = re.findall(r"\b[0-9a-f]{32}\b", project.manage("orbit_cli", "sequence", "halted"))
         (tmp_path / "repaired").touch()
         replay = project.manage("orbit_cli", "task", "replay", head, "--key", "repaired").split()[-1]

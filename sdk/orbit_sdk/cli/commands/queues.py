@@ -75,7 +75,8 @@ def _warn_of_halts() -> None:
     except (NotFound, PermissionDenied):  # The server predates sequences, or the credential cannot read tasks.
         return
     if halt is not None:
-        session.warn(f"the sequence {halt.sequence_key} is halted; `orbit sequence halted` lists all that are")
+        command = f"{session.program} sequence halted"
+        session.warn(f"the sequence {halt.sequence_key} is halted; `{command}` lists all that are")
 
 
 def _read_status(names: list[str] | None, by_priority: bool) -> Status:

@@ -13,6 +13,7 @@ from tasks_app import ids, limits
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.fairness import resource_waiters
 from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
@@ -157,7 +158,7 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
         # maintenance rechecks the keys that were marked above.
         marked = ResourceKey.objects.filter(namespace_id=namespace_id, recheck_at__isnull=False)
         for resource_ref in list(marked.order_by("resource_ref").values_list("resource_ref", flat=True)):
-            run_transaction(partial(resource_keys.recheck, resource_ref=resource_ref))
+            run_transaction(partial(resource_waiters.recheck, resource_ref=resource_ref))
 
 
 def limit_text(value: Any) -> str:

@@ -9,10 +9,8 @@ that fails is skipped for a while.
 
 from functools import partial
 
-from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.fairness import backlogs
-from tasks_app.domain.fairness.changes import KeyChanges
-from tasks_app.domain.limits import resource_keys
+from tasks_app.databases.transactions import reading, run_transaction
+from tasks_app.domain.fairness import resource_waiters
 from tasks_app.models import ResourceKey
 from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
 
@@ -34,17 +32,9 @@ def recheck_resource_keys() -> int:
     for ref in refs:
         try:
             with short_lock_timeout():
-                run_transaction(partial(_recheck, resource_ref=ref))
+                run_transaction(partial(resource_waiters.recheck, resource_ref=ref))
         except Exception as error:
             _failing_keys.failed(ref, error, resource_ref=ref)
         else:
             _failing_keys.succeeded(ref)
     return len(refs)
-
-
-def _recheck(tx: Tx, resource_ref: int) -> None:
-    """Passes a resource key's free permits to its waiting tasks, and updates the fairness keys of those tasks."""
-    changes = KeyChanges()
-    now_claimable = resource_keys.recheck(tx, resource_ref)
-    changes.note_opened(now_claimable)
-    backlogs.apply(tx, changes)  # updates the rows from which claims learn which fairness keys have claimable tasks

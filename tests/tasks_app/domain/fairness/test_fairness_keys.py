@@ -8,10 +8,12 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.sweeps import key_rechecks
+from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
@@ -353,6 +355,16 @@ def test_a_finish_passes_its_resource_key_to_the_next_task_in_the_same_transacti
         (offer,) = run_cycle([f.report_of(offer)], f.order(tenant, limit=2))[1].offers
         assert offer.task.task_id == expected
         f.start(tenant, offer)
+
+
+def test_a_raised_resource_limit_lets_in_the_waiters_of_other_fairness_keys_without_maintenance(tenant):
+    f.running(tenant, fairness_key="a", resource_key="printer")
+    waiting = [f.submit(tenant, fairness_key=key, resource_key="printer") for key in "bc"]
+
+    set_namespace_limits(tenant.namespace_id, {"resource_limit": 3}, actor=SYSTEM)
+
+    assert sorted(f.claim_ids(tenant, limit=9)) == sorted(waiting)
+    books.assert_balanced()
 
 
 def test_a_shared_resource_key_passes_the_tasks_of_a_paused_key(tenant):

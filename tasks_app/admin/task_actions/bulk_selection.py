@@ -87,9 +87,9 @@ class Selection(NamedTuple):
     search_mode: str | None = None  # how the search term of a large selection was interpreted
     listed_by: str | None = None  # the query string that a small selection was listed with
 
-    @property
-    def is_large(self) -> bool:
-        return self.query is not None
+
+def _is_large(selection: Selection) -> bool:
+    return selection.query is not None
 
 
 class BulkForm(forms.Form):
@@ -188,7 +188,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         except signing.BadSignature:
             raise PermissionDenied from None
         # A large selection is read again with this request's filters, so they must be the ones that were signed.
-        is_same_filter = not selection.is_large or selection.query == request.GET.urlencode()
+        is_same_filter = not _is_large(selection) or selection.query == request.GET.urlencode()
         if (selection.user, selection.verb) != (operator.name, verb.value) or not is_same_filter:
             raise PermissionDenied
         form = BulkForm(request.POST, verb=verb)
@@ -274,7 +274,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         An operation covers at most `bulk.SELECTED_MAX` tasks, and `left_out` counts the matches beyond those.
         """
         revisions, left_out = selection.revisions, 0
-        if selection.is_large:
+        if _is_large(selection):
             tasks = self._large_selection(request, listing, selection)
             revisions = list(tasks.order_by("task_id").values_list("task_id", "revision")[: bulk.SELECTED_MAX])
             if len(revisions) == bulk.SELECTED_MAX:
@@ -299,7 +299,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             columns += ["error_code", *_RISK_COLUMNS]
         task_ids = [task_id for task_id, _revision in selection.revisions]
         rows, samples = read_selected(request, task_ids, *columns)
-        if not selection.is_large:
+        if not _is_large(selection):
             counts = Counter(rows)
         else:
             # Unlike `_large_selection`, this ignores when the page was rendered, so that an index alone can count.

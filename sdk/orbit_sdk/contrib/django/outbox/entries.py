@@ -215,7 +215,8 @@ def _members_to_report(differences: list[list[str]], definition: Definition | No
 
     `differences` has the members that differ in each comparison, beginning with the exact one.
     """
-    causes = set(min(differences, key=len))
+    closest = min(differences, key=len)
+    causes = set(closest)
     # `explains` says whether the named members come from the task's definition, and not from the call.
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition

@@ -1,8 +1,13 @@
 """Checks the rules of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests.
 
 A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
-(a `LifecycleTask`) is what callers see. A *tombstone* is a DELETED intent, which has no row. An operation is *metered*
-once it has a `UsageEntry`.
+(a `LifecycleTask`) is what callers see. A *tombstone* is a DELETED intent, which has no row.
+
+An *operation* is one life of a download, from creation to deletion, and the intent has the ID of the latest one. An
+operation is *metered* once it has a `UsageEntry`.
+
+`HAS_TASK` is the set of states in which an intent has a row, which is all but DELETED. `NOT_CERTAIN` is RESERVED,
+SUBMITTING and UNKNOWN.
 """
 
 from typing import Any

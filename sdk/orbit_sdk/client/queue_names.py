@@ -1,8 +1,14 @@
-"""Makes credentials look up unknown queue names in Orbit, for code that resolves names outside a client's methods.
+"""Lets `Credentials.queue_id(name)` ask Orbit for the ID of a queue that the credentials do not list.
 
-The methods of a client need none of this, because they look names up themselves (`queue_lookup.py`).
+The API takes queue IDs, and credentials map queue names to IDs. Plain credentials raise an error for any other name.
+A client's request methods catch that error and look the name up (`queue_lookup.py`). But Apps, the Django integration,
+workers and the command line also call `queue_id` directly, and some of them must create missing queues.
 
-`QueueNames` maps names to IDs, and calls its `lookup` function for a name that it lacks.
+Such code first installs a *lookup function* in the credentials, with `with_queue_lookup` or `make_missing_queues`. Both
+replace the map of names with a `QueueNames`, a dict that calls the function for a missing name and caches the result.
+If the result lacks the name too, `queue_id` raises InvalidRequest.
+
+`look_up_queue` and `look_up_again` run the lookup function that a client's credentials already have.
 """
 
 import time
@@ -34,7 +40,10 @@ def with_queue_lookup(credentials: Credentials, *, timeout: float = DEFAULT_TIME
 
 
 def make_missing_queues(client: OrbitClient) -> None:
-    """Let `client` look up unknown queue names, and create missing queues if it has `queues:manage`."""
+    """Install a lookup function in the client's credentials that also creates a queue if it does not exist.
+
+    This call makes no request. A queue is created when its name is first used, if the credential has `queues:manage`.
+    """
 
     def lookup(name: str) -> dict[str, str]:
         visible = _visible_queues(client)
@@ -46,7 +55,8 @@ def make_missing_queues(client: OrbitClient) -> None:
             except AlreadyExists as exists:  # It is not visible to this credential, or was just created.
                 ids_by_name[name] = str(exists.detail("queue_id"))
             except PermissionDenied:
-                # If the credential may list the queues, the name is simply unknown. Otherwise, it may well exist.
+                # The credential may not create the queue. If it could list the queues, the result lacks the name, and
+                # `queue_id` reports it as unknown. If it could not, the queue may exist, so the error must differ.
                 if not may_list:
                     raise LookupDenied(name) from None
         return ids_by_name
@@ -59,15 +69,17 @@ def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
     backoff = RetryBackoff(seconds)
     while True:
         try:
-            with suppress(InvalidRequest):  # The submit reports an unknown name, with the field that has it.
+            # An unknown name is ignored here. The submit raises the error again, and can name the request's field.
+            with suppress(InvalidRequest):
                 client.credentials.queue_id(name)  # This makes the request if the name is not cached.
             return
         except OrbitError as error:
-            time.sleep(backoff.delay_after(error))  # It raises `error` if the outcome is known or the time is up.
+            # `delay_after` ends the loop by raising `error` if Orbit has definitely refused, or if the time is up.
+            time.sleep(backoff.delay_after(error))
 
 
 def look_up_again(client: OrbitClient, name: str) -> bool:
-    """Look up a queue that Orbit has reported as deleted, and return whether it exists again under its cached ID.
+    """Return whether a queue that Orbit has reported as deleted exists again under its cached ID, by a new lookup.
 
     A queue that is created again under the same name gets its old ID. After `make_missing_queues(client)`, the lookup
     creates the queue again if the credential may do so.

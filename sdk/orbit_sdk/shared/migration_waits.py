@@ -41,7 +41,8 @@ class WaitReporter:
     def __init__(self, report: Callable[[str], object]) -> None:
         self._report = report
         self._quiet_until: dict[str, float] = {}  # by line: the monotonic time before which it is not repeated
-        # On MariaDB and MySQL, the table of the schema change in progress. A failure leaves it set, for `pause`.
+        # On MariaDB and MySQL, the table that a statement is trying to change. It is cleared once the change succeeds.
+        # After a failure, the table is still unchanged, and `pause` reports what blocks it.
         self._unchanged_table: str | None = None
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
@@ -69,6 +70,7 @@ class WaitReporter:
         """Waits before the next try of a change that did not get its lock."""
         time.sleep(RETRY_PAUSE_SECONDS)
         if self._unchanged_table is not None:
+            # A transaction that began during the pause cannot have blocked the change, so list only older ones.
             cause = describe_blockers(connection, self._unchanged_table, open_seconds=RETRY_PAUSE_SECONDS)
             self.say(f"Orbit's migration is waiting for {cause}")
             self._unchanged_table = None

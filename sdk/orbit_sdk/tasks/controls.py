@@ -54,7 +54,10 @@ class Refusal(NamedTuple):
 
 
 class Control(Protocol):
-    """One way to reach a task: directly, or through a Django project's outbox."""
+    """One way to reach a task: directly, or through a Django project's outbox.
+
+    The mixin `Controls` delegates to it. A Django result also calls `cancel_tree`, for `cancel(children=True)`.
+    """
 
     def cancel(self, reason: str | None) -> Task | None: ...
 
@@ -196,7 +199,8 @@ def _check_signal(name: str, payload: Any) -> None:
     """Validate the signal now, because a later rejection by Orbit cannot be raised to the caller."""
     try:
         checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
-        size = len(encode_text(payload, level=2).encode())  # In the request, the payload is nested one level deep.
+        # The limit on JSON nesting applies to the whole request. Its root is level 1, so the payload is at level 2.
+        size = len(encode_text(payload, level=2).encode())
     except ConfigError as error:
         raise InvalidRequest("name", str(error)) from None
     except InvalidJson as error:

@@ -19,6 +19,8 @@ from tasks_app.models import Task, Wait
 from tasks_app.states import TaskState
 from tasks_app.wire.printable import printable_fault
 
+# The action is refused if the task's state, as `seen_state` describes it, has changed while the form was open. Signals
+# have no admin permission of their own, and use the one for resolving unknown outcomes.
 ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 
@@ -67,6 +69,7 @@ def _send_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     if fault := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
         raise InvalidArgument.field("name", fault)
     awaited = awaited_signals(task)  # read first, because the signal may end the wait
+    # `key` is a hidden field of every action's form. As the idempotency key, it makes a repeated POST harmless.
     signal(principal, task.pk, name, data["payload"], key=data["key"], reason=data["reason"], actor=operator.actor)
     if awaited and name not in awaited:
         message = _("The signal “%(name)s” was stored, but the task is still waiting for %(names)s.")

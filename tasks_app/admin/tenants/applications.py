@@ -1,8 +1,8 @@
 """The admin pages of applications: add one, set its quotas, and pause or resume all of its queues.
 
-`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
-says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
-changed while the form was open. `is_global` refuses operators who are restricted to some applications.
+`@ACTIONS.add(name, title, explanation)` registers a function as an action: a button with a confirmation form.
+`applies_to` says whether an object offers the action. `seen` describes the object as text, and the action is refused if
+that text changed while the form was open. `is_global` refuses operators who are restricted to some applications.
 """
 
 from typing import Any, Final
@@ -102,7 +102,7 @@ def _pause_all(operator: Operator, application: Application, data: FormData) -> 
     _("Resume all queues"),
     _("Resumes every paused queue of this application, including queues that were paused individually."),
     right=Right.PAUSE_QUEUE,
-    form=ActionForm,
+    form=ActionForm,  # Unlike the default form, it does not ask for a reason.
     applies_to=lambda application: _queues_of(application, paused=True).exists(),
 )
 def _resume_all(operator: Operator, application: Application, data: FormData) -> Outcome:
@@ -112,7 +112,7 @@ def _resume_all(operator: Operator, application: Application, data: FormData) ->
 
 @admin.register(Application)
 class ApplicationAdmin(CreatingAdmin, FairnessPage):
-    tenant_path = "application_id"
+    tenant_path = "application_id"  # the lookup that limits the rows to the operator's applications
     list_display = ("name", "running_tasks", "unfinished_tasks", "rate", "created")
     search_fields = ("=name", "=application_id")
     search_help_text = _("Exact name or ID")
@@ -145,6 +145,6 @@ class ApplicationAdmin(CreatingAdmin, FairnessPage):
             "settings": limit_forms.limit_rows(target),
             "namespaces": list(target.namespaces.order_by("name")[:NAMESPACES_SHOWN]),
             "namespace_count": target.namespaces.count(),
-            # `application_ids` is None for an operator who is not restricted to some applications.
+            # Whether to show "Add namespace". `application_ids` is None for an operator of all applications.
             "may_add": operator.may(Right.CREATE_TENANTS) and operator.application_ids is None,
         }

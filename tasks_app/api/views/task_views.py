@@ -150,7 +150,7 @@ class Tasks(TaskEndpoint):
         parameters=[IDEMPOTENCY_KEY],
         responses=ACCEPTED_RESPONSES,
         error_statuses=[404, 409],
-        reads_credential=True,
+        reads_credential=True,  # The transaction reads the credential again, so authentication may use a cached copy.
     )
     def post(self, request: Request) -> HttpResponse:
         key, submit = self.idempotency_key(), read_task(self.document)
@@ -236,7 +236,7 @@ class TaskBatch(TaskEndpoint):
         body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
         body_depth_max=limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS,
         responses={200: Returns(ref("BatchResult"), "One result per item, in order.")},
-        reads_credential=True,
+        reads_credential=True,  # If authentication then uses a cached copy, it sets `_principal_is_cached`.
     )
     def post(self, request: Request) -> HttpResponse:
         if header_values(self.http, "idempotency-key"):
@@ -263,6 +263,8 @@ class TaskBatch(TaskEndpoint):
 
         Normally, authentication notices a revoked credential or an outage, and the response is 401 or 503. But this
         request used a cached principal, so without this check, it would get a 200 in which every item has failed.
+
+        A verdict here is the result of one item. Its UNKNOWN is not the task state: the task may or may not exist.
         """
         if batches.Verdict.ACCEPTED in verdicts or is_over():
             return
@@ -313,11 +315,11 @@ class Task(Endpoint):
             if message is not None:
                 document["progress"]["message"] = message
         response = self.respond_with_etag({"task": document})
+        # A long poll can run this method several times. `hold` does not block: it asks the server to delay the response
+        # and to run the request again after a change. In that later run, `earlier_wait` returns `watched`.
         if seen_revision is None:  # Use the revision that the task had when the request first ran, before any wait.
             seen_revision = long_polling.earlier_wait(self.http).get("baseline", task.revision)
-        # If the client has seen this revision, ask the server to delay the response. `hold` does not block: the server
-        # runs the request again after a change, and `earlier_wait` then returns `watched`.
-        if task.revision <= seen_revision:
+        if task.revision <= seen_revision:  # The client has seen this revision, so wait for the next one.
             watched = {"task_id": task_id, "revision": task.revision, "baseline": seen_revision}
             long_polling.hold(self.http, response, wait_ms, kind="task", **watched)
         return response
@@ -422,6 +424,7 @@ class TaskSignal(TaskEndpoint):
 class TaskReconcile(TaskEndpoint):
     """Records the caller's decision about a task whose outcome is UNKNOWN."""
 
+    # A step is *open* if it must not run twice, and the task was interrupted while running it.
     @operation(
         "reconcile_task",
         action=Action.TASKS_RECONCILE,
@@ -471,6 +474,7 @@ def _list_binding(namespace_id: str, filters: TaskFilter) -> list[object]:
     Newer filters appear only if they are set. Servers of earlier releases then build the same list, and accept the same
     cursors.
     """
+    # The first value identifies the list: the parent's ID for a list of children, and otherwise "tasks".
     binding: list[object] = [
         filters.parent_task_id or "tasks", namespace_id, filters.queue_id,
         [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
@@ -484,7 +488,7 @@ def _list_binding(namespace_id: str, filters: TaskFilter) -> list[object]:
 
 
 def _verdict(fields: Fields) -> reconciliation.Verdict:
-    """Parses the decision and its fields. Rejects fields that belong to other decisions."""
+    """Parses the decision about an UNKNOWN task, and its fields. Rejects fields that belong to other decisions."""
     text, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
     if text not in allowed:
         raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)
@@ -498,7 +502,7 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
         step_fields = fields.object("step", required=("name",), optional=("result",))
         if step_fields is None:
             raise InvalidArgument.field("step", f"is required with the decision {decision.value}")
-        # The task goes on, so the verdict's `result` is the result of the step.
+        # The task continues, so the verdict's `result` is the result of the step.
         step, result = step_fields.required_string("name"), step_fields.node_of("result")
     elif "step" in fields:
         raise InvalidArgument.field("step", f"is allowed only with the decision {Decision.CONTINUE.value}")

@@ -80,7 +80,7 @@ def nodes() -> list[Node]:
         node.queues.update(description["queues"])
         node.tasks.update(description["tasks"])
         node.concurrency += description["concurrency"]
-        # A worker of 1.6.0 records neither its processes nor its start.
+        # A worker of Orbit 1.6.0 records neither its processes nor its start.
         node.processes += description.get("processes", ())
         started_at = description.get("started_at", worker.seen_at)
         node.uptime = max(node.uptime, round(time.time() - started_at))
@@ -101,7 +101,7 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
             submission = decode(entry.request)
             payload, is_sensitive = submission.get("payload"), bool(submission.get("sensitive"))
         else:
-            # Orbit also finds a task by its reference, which serves until the delivery has the task's ID.
+            # The delivery may not have the task's ID yet. Orbit can then find the task by its reference.
             task = orbit_backend().client.get_task(delivery.task_id or delivery.reference)
             payload, is_sensitive = task.payload, task.sensitive
         try:
@@ -228,7 +228,7 @@ def _stats(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
 def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
     """Return Celery's settings, with secrets masked.
 
-    Celery's own table would include all of Django's settings, and miss some of their secrets.
+    Celery's `conf.table()` would include all of Django's settings, and miss some of their secrets.
     """
     conf = celery_app().conf
     masked_settings: dict[str, object] = {}
@@ -242,7 +242,7 @@ def _masked(value: object) -> object:
     """Return a setting's value with the address of each URL masked. Mask a value of any unknown type as a whole."""
     if isinstance(value, str):
         scheme, separator, address = value.partition("://")
-        if not address:  # There is no address to mask.
+        if not address:  # There is no address to mask, so this returns the whole string unchanged.
             return f"{scheme}{separator}"
         return f"{scheme}{separator}{_MASK}"
     if isinstance(value, list | tuple | set):

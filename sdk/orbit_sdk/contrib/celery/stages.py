@@ -1,11 +1,15 @@
-"""The state machine of a `Delivery`: its stages, the steps between them, and how its row stores them.
+"""The state machine of a `Delivery`: its stages, the events that change them, and how its row stores them.
 
-A delivery records what Celery has been told about one message, through all its retries and replays. `deliveries.py`
-takes the steps. A *step* is an event, such as the start of an attempt. Some steps are requested by the follower
-(`worker/follower.py`), the job that compares deliveries with Orbit's tasks.
+A delivery follows one Celery message through all its retries and replays. When the message's task ends, Orbit must
+*report* that as Celery's worker would: it stores the result in Celery's result backend, and calls the task's hooks. The
+delivery's stage says whether the message is waiting, is running, or has had its result reported.
 
-Processes of Orbit 1.7.0 may share the rows, and know only the values of `State`. So REQUEUED, PURGED and CANCELED are
-stored as WAITING, and ABANDONED as RUNNING, each with a *mark*, which is a special value in another column.
+An event that can change the stage, such as the start of an attempt, is a `Step`. It has nothing to do with the steps of
+a workflow. `deliveries.py` checks each event against `TRANSITIONS`, and updates the row. Some events come from the
+*follower* (`worker/follower.py`), the background job that compares deliveries with Orbit's tasks.
+
+The row's column `state` has fewer values than there are stages, because processes of Orbit 1.7.0 may share the rows and
+know only the values of `State`. The section "Storage" below shows how the other stages are stored.
 """
 
 import enum
@@ -19,12 +23,14 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 
 
 class Stage(enum.Enum):
-    """Where a delivery stands. This is finer than the `State` in its row."""
+    """The stage of a delivery. This is finer than the `State` in its row."""
 
     QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
-    REQUEUED = enum.auto()  # A run has returned its message, so the next run is a redelivery.
-    PURGED = enum.auto()  # It has left its queue. An attempt that begins before Orbit has the cancel discards it.
-    CANCELED = enum.auto()  # Orbit has canceled it, and Celery has yet to be told.
+    REQUEUED = enum.auto()  # A run has put the message back in its queue, so the next run is a redelivery.
+    # The project has purged its queue, which also sends Orbit a cancel for the task. If an attempt begins before that
+    # cancel arrives, the attempt discards the message instead of running it.
+    PURGED = enum.auto()
+    CANCELED = enum.auto()  # Orbit has canceled the task, but the result REVOKED has not been reported yet.
     RUNNING = enum.auto()
     ABANDONED = enum.auto()  # Its attempt was lost. It waits for a decision, or for that attempt to end after all.
     SUCCESS = enum.auto()
@@ -39,17 +45,20 @@ class Step(enum.Enum):
 
     START = enum.auto()  # An attempt begins, perhaps after one that was lost.
     END = enum.auto()  # The task ends, or waits for its next run.
-    OVERRULE = enum.auto()  # Orbit's final state differs from what Celery was told.
+    OVERRULE = enum.auto()  # Orbit's final state differs from the result that was reported.
     REOPEN = enum.auto()  # The task is replayed.
     LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
     PURGE = enum.auto()  # The project purges the task's queue.
-    CANCEL = enum.auto()  # The follower finds the task among many that were canceled at once.
+    # The follower finds that many tasks were canceled at once. It takes them all out of their queues now, and reports
+    # their results later, in batches. A single canceled task needs no such stage, and goes straight to END.
+    CANCEL = enum.auto()
     ABANDON = enum.auto()  # The follower finds the task UNKNOWN.
 
 
-IN_QUEUE = (Stage.QUEUED, Stage.REQUEUED)
-WAITING = (*IN_QUEUE, Stage.PURGED, Stage.CANCELED)  # stored as State.WAITING
-STARTED = (Stage.RUNNING, Stage.ABANDONED)  # stored as State.RUNNING
+# Groups of stages.
+IN_QUEUE = (Stage.QUEUED, Stage.REQUEUED)  # They count toward the length of a queue.
+WAITING = (*IN_QUEUE, Stage.PURGED, Stage.CANCELED)  # all the stages that are stored as State.WAITING
+STARTED = (Stage.RUNNING, Stage.ABANDONED)  # all the stages that are stored as State.RUNNING
 RESULTS = (Stage.SUCCESS, Stage.FAILURE, Stage.REVOKED)
 
 # For each step, the stages in which it may happen, and those to which it may lead from there.
@@ -77,16 +86,28 @@ def check(step: Step, source: Stage, target: Stage) -> None:
 
 
 # -- Storage
+#
+# Four stages share their `state` with QUEUED or RUNNING. A *mark*, which is a special value in another column,
+# distinguishes them. The column `outcome` normally has the JSON that an attempt reports to Orbit, and `worker` has the
+# name of the attempt's worker.
+#
+#   Stage       state     Mark
+#   REQUEUED    WAITING   outcome is "requeued"
+#   PURGED      WAITING   outcome is {"purged_at": <time>}
+#   CANCELED    WAITING   outcome is {"purged_at": null}
+#   ABANDONED   RUNNING   worker is empty
 
 _PURGED_AT = "purged_at"
-_LEFT_QUEUE = f'{{"{_PURGED_AT}"'  # how the outcomes of PURGED and CANCELED begin
+_LEFT_QUEUE = f'{{"{_PURGED_AT}"'  # The text {"purged_at", which begins the marks of PURGED and CANCELED.
 
+# This mark is a bare value, because it is passed to `deliveries.end` as a run's outcome. The other marks are dicts of
+# column values for an update.
 REQUEUED_OUTCOME = "requeued"
 # CANCELED is stored like PURGED, so that it too leaves the queue, but without a time. The time only tells an attempt to
 # discard the task, and Orbit starts no attempt of a task that it has canceled.
 CANCELED_MARK = {"outcome": json.dumps({_PURGED_AT: None})}
 ABANDONED_MARK = {"worker": ""}
-IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)
+IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)  # selects the rows of the stages IN_QUEUE
 
 
 def stage_of(delivery: Delivery) -> Stage:

@@ -23,7 +23,8 @@ class OrbitConfig(AppConfig):
         super().__init__(*args)
         hide_secret_settings()  # It keeps the secrets in TASKS out of Django's error reports.
         register_project(_main_credentials)  # The SDK then finds the project's credentials by default.
-        # A project's tests may run its tasks on Django's own backends, so patch those before any task is defined.
+        # A project's tests may run its tasks on Django's own backends. Make those backends accept Orbit's options,
+        # before any task is defined.
         with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
             from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 
@@ -51,9 +52,11 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.worker.reporting.masking.sentry import hide_payloads
 
         check_django()  # It warns if Django lacks a private name that Orbit uses.
-        hide_payloads()  # It keeps tasks' arguments in Orbit's frames and queries out of Sentry's events.
+        hide_payloads()  # It removes tasks' arguments from Orbit's stack frames and queries in Sentry's events.
 
-        report_waits(self)  # It keeps a `migrate` that waits for a lock on Orbit's tables from blocking queries.
+        # When `migrate` waits for a lock on Orbit's tables, this reports what blocks it. It also keeps that wait from
+        # blocking other queries.
+        report_waits(self)
 
 
 def _main_credentials() -> Credentials | None:

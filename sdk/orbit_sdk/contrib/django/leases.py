@@ -5,8 +5,12 @@ the lease once it has not been renewed for one *term*. To spare the database nee
 while it knows of a standby, so standbys announce themselves. On SQLite, renewals and announcements touch a file instead
 of the row (see `heartbeat_files.py`).
 
-A lease only avoids duplicate work: a job runs unless another process is known to hold it. The job's own thread renews
-the lease, with single statements outside transactions, so a frozen job loses it and holds no lock.
+A lease only avoids duplicate work, and every job is safe to run in several processes at once. A process skips the job
+only while it knows that another process holds the lease. If nobody holds the lease, or the row cannot be read, the
+process runs the job without the lease.
+
+The job's own thread renews the lease, with single statements outside transactions. A frozen job therefore loses the
+lease, and holds no lock.
 
 The columns and attributes named `wanted` are about announcements: a standby *wants* the job.
 """
@@ -41,8 +45,10 @@ ANNOUNCE_TERMS = 5  # between two announcements that there is a standby
 WANTED_TERMS = 7  # for how long an announcement counts
 CLOCK_SKEW_SECONDS = 1.0  # A renewal that is further in the future came from another clock, as after a restore.
 NO_TABLE_SECONDS = 30.0  # between attempts while the table is missing, because the database logs each failure
-RECREATE_SECONDS = 600.0  # If a row vanishes, a dump may be loading, and a new row would collide with the dump's.
-FORGET_AFTER = timedelta(days=30)
+# How long to wait before recreating a row that has vanished. A database dump may be loading, and a new row would
+# collide with the row in the dump.
+RECREATE_SECONDS = 600.0
+FORGET_AFTER = timedelta(days=30)  # A row that has not been renewed for this long may be deleted.
 _NOBODY = ""  # the holder of a free lease
 _NOW = {  # the same clocks as `Now()`
     "postgresql": "STATEMENT_TIMESTAMP()",
@@ -52,18 +58,24 @@ _NOW = {  # the same clocks as `Now()`
 
 
 class _Row(NamedTuple):
-    """The lease as it was last read or written, with the seconds since its renewal and since an announcement."""
+    """The lease as it was last read or written.
 
-    holder: str = _NOBODY  # So `_Row()` is a free lease, which also stands for one that is unknown.
-    age: float = math.inf
-    wanted_age: float = math.inf
+    The defaults describe a free lease. `_Row()` is also used when the holder is unknown, so that the job runs.
+    """
+
+    holder: str = _NOBODY
+    age: float = math.inf  # seconds since the last renewal
+    wanted_age: float = math.inf  # seconds since a standby last announced itself
 
 
 class Lease:
-    """One thread's view of the lease of the job that `job()` names, through which it takes and renews that lease.
+    """Takes, renews and gives up a job's lease for the thread that runs the job.
 
-    The thread calls `refresh()` regularly, and skips the job while `is_standby`. Close it after use. No method raises a
-    database error.
+    The thread calls `refresh()` regularly, skips the job while `is_standby`, and calls `close()` at the end. No method
+    raises a database error.
+
+    `job` returns the job's name. It is a function because the name can depend on the registered tasks (see `job_name`),
+    and more tasks may be registered later.
     """
 
     def __init__(
@@ -81,15 +93,16 @@ class Lease:
         self._machine = f"{socket.gethostname()}:"
         self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"  # this thread's value for `holder`
         self._row = _Row()
-        # These are times of the monotonic clock.
-        self._due_at = -math.inf  # of the next refresh
-        self._retry_at = -math.inf  # After a database error, nothing is tried before this.
-        self._create_at = -math.inf  # A missing row is not created before this.
-        self._failed_at = -math.inf  # when the job last failed here
+        # Four times of the monotonic clock each delay one action. The first two delay `refresh` as a whole.
+        self._due_at = -math.inf  # the next regular refresh, which `at_once` can bring forward
+        self._retry_at = -math.inf  # the end of the pause after a database error, which even `at_once` respects
+        self._create_at = -math.inf  # `_read` does not create a missing row before this time.
+        self._failed_at = -math.inf  # the job's last failure here. `_write` does not take the lease soon after it.
         if connections.settings[self._rows.db]["ENGINE"] == "django.db.backends.dummy":
-            self._retry_at = math.inf  # A worker without a relay needs no database.
-        self._has_failed = False  # True from an error that is not the database's until `record_success`
-        self._has_warned = False  # of the current outage
+            self._retry_at = math.inf  # The project has no database, so the job always runs without a lease.
+        # While this is True, `_write` does not take the lease at all. See `record_failure`.
+        self._has_failed = False
+        self._has_warned = False  # whether the current database outage has been logged
 
     @property
     def is_held(self) -> bool:
@@ -109,7 +122,8 @@ class Lease:
     def is_on_this_machine(self) -> bool:
         """Whether the holder runs on this machine.
 
-        Web processes wake a relay on their own machine after a commit. A standby relay leaves that to a local holder.
+        After a commit, a web process sends a wake-up to one relay on its own machine. If the holder runs on that
+        machine, a standby relay stops listening, so that the holder receives the wake-ups.
         """
         return self._row.holder.startswith(self._machine)
 
@@ -142,8 +156,10 @@ class Lease:
     def record_failure(self, error: Exception | None = None) -> None:
         """Note that the job has failed in this process, so that another one can take it over.
 
-        This thread does not take the lease for TERM_SECONDS. Unless the error came from the database, it also gives the
-        lease up now, and does not take it again before `record_success`.
+        After any error, this thread does not take the lease for TERM_SECONDS, even if this lease has a longer term.
+
+        Unless the error came from the database, the thread also gives the lease up now, and does not take it again
+        until the job has succeeded here. That can happen because the job still runs here while nobody holds the lease.
         """
         self._failed_at = time.monotonic()
         if isinstance(error, DatabaseError):  # Giving the lease up would probably fail too, after a long wait.
@@ -153,6 +169,7 @@ class Lease:
             self.close()
 
     def record_success(self) -> None:
+        """Note that the job has succeeded in this process, so that it may take the lease again after a failure."""
         self._has_failed = False
 
     def close(self) -> None:
@@ -184,6 +201,11 @@ class Lease:
         self._row = row
 
     def _delete_unused_rows(self) -> None:
+        """Delete the rows that nobody has renewed for FORGET_AFTER, such as those of job names from earlier deploys.
+
+        This can include the row of a holder that is alone, because it never renews. That holder then runs its job
+        without a lease, and recreates the row after RECREATE_SECONDS.
+        """
         unused_jobs = list(self._rows.filter(renewed_at__lt=Now() - FORGET_AFTER).values_list("job", flat=True))
         if unused_jobs:
             self._rows.filter(job__in=unused_jobs).delete()
@@ -227,7 +249,8 @@ class Lease:
         return True
 
     def _renew(self) -> bool:
-        if not self._heartbeat_file("renewed").touch():  # There is no file, so the row is renewed.
+        """Renew the lease in its heartbeat file, or else in its row. Return False if another process has taken it."""
+        if not self._heartbeat_file("renewed").touch():  # There is no file.
             return self._pass_to(self._name)
         self._row = self._row._replace(age=0.0)
         return True
@@ -240,7 +263,10 @@ class Lease:
         return HeartbeatFile(self._rows.db, f"lease {self._job} {event}")
 
     def _pass_to(self, holder: str) -> bool:
-        """Set the holder, unless it has changed since the last read, and return whether that worked."""
+        """Write the row's holder and renewal time. Return False if the holder has changed since the last read.
+
+        With this thread's own name, it takes or renews the lease. With `_NOBODY`, it gives the lease up.
+        """
         row = self._row
         unchanged = self._rows.filter(job=self._job, holder=row.holder)
         # A holder that is alone does not renew, so the process that loses the lease here may well be alive. It is

@@ -1,4 +1,7 @@
-"""Hides the differences between the drivers for PostgreSQL and MySQL. A `session` is a driver's connection."""
+"""Hides the differences between the drivers for PostgreSQL and MySQL.
+
+Here, `session` means a database session, as the driver's connection object. It is unrelated to a worker's session.
+"""
 
 from typing import Any
 
@@ -8,7 +11,11 @@ from orbit_sdk.shared.driver_errors import code_of
 VENDORS = ("postgresql", "mysql")
 
 # The error codes of a refused write. "25006" is PostgreSQL's SQLSTATE for a read-only transaction. The integers come
-# from a MySQL server that is read-only, or that is cut off from its cluster.
+# from a MySQL server that is read-only, or that is cut off from its cluster:
+#   1290 ER_OPTION_PREVENTS_STATEMENT, 1836 ER_READ_ONLY_MODE, 1792 ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION
+#   1015 ER_CANT_LOCK, 1036 ER_OPEN_AS_READONLY, 1874 ER_INNODB_READ_ONLY
+#   1881 for `innodb_force_recovery`, 3989 for ALTER DATABASE ... READ ONLY
+#   1047 ER_UNKNOWN_COM_ERROR, 1181 ER_ERROR_DURING_ROLLBACK, 3100 for a member that is joining or leaving its group
 _WRITES_REFUSED = ("25006", 1290, 1836, 1792, 1015, 1036, 1874, 1881, 3989, 1047, 1181, 3100)
 _READ_ONLY_SETTINGS = {
     "postgresql": "SHOW transaction_read_only",

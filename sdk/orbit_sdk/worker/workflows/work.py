@@ -1,4 +1,6 @@
-"""Defines `Work`, the generator in which a step, a wait or a gather is written once for threads and coroutines.
+"""Defines `Work`, a type of generator that lets blocking and async tasks share the code for workflows.
+
+Running a step, waiting for a signal and gathering the results of child tasks are each written as one such generator.
 
 The generator does no I/O itself. It yields a future, which resolves when Orbit has committed a record, or a `Call`. Its
 driver waits for the future or makes the call (see `steps.perform` and `steps.aperform`), and sends back the result.

@@ -74,7 +74,7 @@ class DebounceGroups:
     def store(self, tx: Tx) -> None:
         """Writes the changed groups. Raises KeyTaken if a concurrent submit has inserted one of them first.
 
-        That can happen because a locking read of an absent row locks nothing.
+        That can happen because a locking read of an absent row locks nothing. The caller then repeats the transaction.
         """
         changed = sorted(self._changed.values())
         absent = [row for row in changed if row.burst_id not in self._stored]
@@ -89,11 +89,13 @@ class DebounceGroups:
     def cancel_replaced(self, ledger: Ledger, inserted: Mapping[str, TaskRow], credential: Actor) -> None:
         """Cancels the replaced tasks. Some may be among those that this transaction has `inserted`."""
         rows = {**self._tasks, **inserted}
+        # Each value is the `NewTask` that replaces the task: its submission, its task, and an unused third field.
         for task_id, (submission, successor, _) in self.replaced.items():
             row = rows[task_id]
             data = {"superseded_by": successor.task_id}
             # A worker may have reserved the task, and must drop it.
             ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
+            # `superseded_by` goes both into the event (`data`) and into the task's column of that name (`changes`).
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)
             actor = submission.actor or credential
             # The audit entry takes the revision before the change, and `move` has already raised it.

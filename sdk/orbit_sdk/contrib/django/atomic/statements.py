@@ -14,6 +14,8 @@ from django.db.backends.utils import CursorWrapper
 from orbit_sdk.contrib.django.models import CompletionRecord
 
 LOCK_WAIT_SECONDS = 5
+# The columns that are read back. `origin_time` is when Orbit first accepted the work. `fences` has, for each task ID,
+# the highest fencing token that must not commit.
 _STORED = "origin_time, result, attempt_id, fences"
 
 _Values = Sequence[str | int | datetime | None]

@@ -68,6 +68,8 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
         return step(name, *args, **kwargs)
 
     def _warn_if_in_transaction(self, what: str) -> None:
+        # `has_steps` means that the task was declared with `steps=True`. In any other task, a step or wait raises
+        # ConfigError, so no warning is needed.
         if AttemptState(self._context).has_steps and open_atomic_blocks() > self._outer_blocks:
             self._context.log.warning(_IN_TRANSACTION, what)
 
@@ -83,5 +85,6 @@ def _outside_event_loop(function: Callable[..., object]) -> Callable[..., object
 
 
 async def _call_in_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    # `function` may be an object with an async `__call__`, which `sync_to_async` refuses unless the lambda hides it.
     result = await sync_to_async(lambda: function(*args, **kwargs))()
     return await result if inspect.isawaitable(result) else result

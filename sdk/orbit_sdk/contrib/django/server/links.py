@@ -5,7 +5,7 @@ Call these functions in the main thread, because Django sets the script prefix o
 The site can be reached in two ways:
 
 - A project can *mount* it by including Orbit's URLs in its URLconf. The project then passes requests on to the server,
-  and signs its users' logins with a login key.
+  with a header that identifies the user. It signs that header with a *login key*, which the server uses to verify it.
 - A reverse *proxy* can lead to the server itself.
 
 `node` is the parsed option NODE, with which a project runs its own Orbit server. It is None without that option.
@@ -74,7 +74,7 @@ def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
             'Set ORBIT_SITE_URL in NODE["SETTINGS"] to the address at which operators reach the server. They log in '
             "with a user from `manage.py orbit_server createsuperuser`."
         )
-    if has_no_address:  # The project has users, who could log in through a mount.
+    if has_no_address:  # The project has users, who could log in through a mount. "The node" is the server.
         return (
             "The node does not know your project's users. For links that accept their login, add "
             'path("orbit/", include("orbit_sdk.contrib.django.urls")) to urlpatterns.'

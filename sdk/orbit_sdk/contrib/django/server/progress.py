@@ -17,7 +17,8 @@ class MigrationProgress:
     def follow(self, line: str) -> None:
         """Take one line from the server, and report the current migration if that is due.
 
-        Pass heartbeats too: they trigger the report of a long migration that began too soon after the last report.
+        The server also writes a heartbeat line at regular intervals, and the caller must pass those lines too. They
+        trigger the report of a long migration that began too soon after the last report.
         """
         match line.split():
             case ["migrating", number, total, name]:

@@ -1,4 +1,7 @@
-"""Finds the credentials with which the project's programs reach its server: `from_env()` and `manage.py orbit_cli`."""
+"""Finds the credentials for a Django project's Orbit server in the project's settings.
+
+`Credentials.from_env()` and `manage.py orbit_cli` use them.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -29,6 +32,7 @@ def project_credentials(options: Mapping[str, Any]) -> Credentials:
     """
     node = node_options(options)
     if node is None:
-        return find_credentials(options)
-    # With NODE, the URL in these credentials is only a guess. A client asks `nodes` for the running servers later.
+        return find_credentials(options)  # from OPTIONS, the environment or the development server
+    # With NODE, `find_credentials` would query the database for a running server. `configured_credentials` makes no
+    # query, so its URL is only a guess. A client asks `nodes` for the running servers later.
     return DiscoveredCredentials(**vars(configured_credentials(node)), nodes=ProjectNodes(node))

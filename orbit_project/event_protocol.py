@@ -50,7 +50,7 @@ class CloseCode(IntEnum):
 
 
 _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer(0)}
-# Subscribers are told of every status that a download can show (`DisplayStatus`), except SUBMITTING. They are also told
+# Subscribers receive every status that a download can show (`DisplayStatus`), except SUBMITTING. They also receive one
 # when a download disappears: DELETED, or RELEASED if it was never submitted. The schema below adds RELEASED.
 _STATUSES: Final = [
     status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING

@@ -55,7 +55,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         address = (self.scope.get("client") or ("", 0))[0]  # `client` is (host, port), if it is known.
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
-            # The socket is served even if its Host header is not allowed. The worker is told that HTTP calls will fail.
+            # The socket is served even if its Host header is not allowed. `welcome` warns that HTTP calls will fail.
             self._connection.opened(api_refusal=handshakes.host_refusal(self.scope))
         else:
             reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"

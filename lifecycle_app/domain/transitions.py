@@ -155,7 +155,7 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     _remove_task(intent)
     # The audit entry comes before the intent changes, because it refers to the generation being removed.
     write_audit(tx, intent, context, before=intent.state, after=None)
-    # Subscribers are told of the release only if they know the generation. RESERVED and SUBMITTING notify nobody.
+    # Announce the release only if subscribers know the generation. RESERVED and SUBMITTING notify nobody.
     is_announced = intent.state == IntentState.UNKNOWN
     if is_announced:
         notifications.add(tx, [(intent, RELEASED)], is_release=True)
@@ -165,7 +165,7 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     else:
         previous = json.loads(intent.tombstone)
         update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **previous)
-        if is_announced:  # `intent` is the previous generation again, so subscribers are told its state as well.
+        if is_announced:  # `intent` is the previous generation again, so announce its state as well.
             notifications.add(tx, [(intent, IntentState.DELETED)], is_release=True)
 
 

@@ -46,7 +46,7 @@ class IdlePoll:
 def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
     """Tells each loop whether it is idle.
 
-    If the query fails, every loop is told that it has work. Otherwise one locked table would stop them all.
+    If the query fails, no loop is treated as idle. Otherwise one locked table would stop them all.
     """
     idle: set[str] = set()
     try:

@@ -54,7 +54,7 @@ OPTIONAL: Final = (
     "sequence_key",
     "sequence_on_failure",
 )
-# The values of `sequence_on_failure`: whether a sequence stops or goes on after this task has failed.
+# The values of `sequence_on_failure`: whether a sequence stops or continues after this task has failed.
 HALT: Final = "halt"
 CONTINUE: Final = "continue"
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")

@@ -3,7 +3,7 @@
 A *group commit* is one transaction that does the work of several requests. New requests normally wait for the running
 transaction, and then share the next one.
 
-If the running transaction is blocked by a lock, they should stop waiting, so that unrelated work goes on. But if the
+If the running transaction is blocked by a lock, they should stop waiting, so that unrelated work proceeds. But if the
 database is merely slow, a second transaction would only compete with the first, and make both batches smaller. To tell
 the two cases apart, the wait is a few times the average duration of recent transactions.
 """

@@ -101,7 +101,7 @@ class WorkerConnection:
         """Starts the timeout for `hello`.
 
         `api_refusal` says why the worker's HTTP requests would fail, for example because the host name is not allowed.
-        The worker is told so in `welcome`. It is still served, because plain tasks make no HTTP requests.
+        `welcome` includes that reason. The worker is still served, because plain tasks make no HTTP requests.
         """
         self._api_refusal = api_refusal
         self._hello_wait.start(on_timeout=lambda reason: self.end(CloseCode.SILENT, reason))

@@ -460,7 +460,7 @@ def _finish_item(node: JsonNode) -> FinishItem:
         item.next = _ref(next_attempt)
     if item.outcome is Report.WAITING:
         snooze = fields.object("snooze", required=("after_ms",), optional=("hold",))
-        if snooze:  # A snooze stands in for `wait`, and allows no other member of a report.
+        if snooze:  # A snooze replaces `wait`, and allows no other member of a report.
             hold = _choice(snooze, "hold", _HOLDS) if "hold" in snooze else None
             item.snooze = attempt_items.Snooze(snooze.required_integer("after_ms"), hold)
             item.fault = _snooze_fault(item.snooze, fields)

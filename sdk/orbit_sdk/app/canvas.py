@@ -106,7 +106,7 @@ class Signature:
                 f"{self.task.name}: a fairness_key function needs all arguments when the flow is submitted, "
                 "but this task receives the previous result. Use si(), or pass fairness_key to the flow's apply_async()"
             )
-        # None stands in for the previous result, which is not known yet.
+        # None is a dummy value for the previous result, which is not known yet.
         previous_result = [None] if gets_previous_result else []
         try:
             self.task.payload([*previous_result, *self.args], self.kwargs)

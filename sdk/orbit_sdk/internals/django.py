@@ -27,7 +27,7 @@ _BOOKKEEPING = ("atomic_blocks", "commit_on_exit", "execute_wrappers", "run_on_c
 # Each row has a module or class, the attributes that the SDK needs of it, and a function that builds an instance if
 # only instances have them.
 NAMES = (
-    # The dummy backend stands in for the project's, because it imports no driver.
+    # The dummy backend is checked instead of the project's, because it imports no driver.
     Names("django.db.backends.dummy.base:DatabaseWrapper", _BACKEND_INTERFACE + _BOOKKEEPING, lambda kind: kind({})),
     Names("django.db.transaction:Atomic", ("_from_testcase", "durable"), lambda kind: kind(None, True, False)),
     Names("django.db.utils:ConnectionHandler", ("create_connection", "settings")),

@@ -69,7 +69,7 @@ def forget_atexit_handlers() -> None:
 
 
 def reopen_log_file(handler: logging.FileHandler) -> None:
-    """Open the handler's file anew, and close its previous stream."""
+    """Reopen the handler's file, and close its previous stream."""
     if (previous := handler.setStream(handler._open())) is not None:
         previous.close()
 

@@ -3,7 +3,7 @@
 A notification is only a hint to poll early. All functions raise the driver's errors. They have no timeouts, except
 that `notify` gives up on a lock. Channels and payloads are Orbit's own text, without quotes or backslashes.
 
-A process calls `notify` after a commit, and other processes `subscribe` to hear of it. So that a busy sender does not
+A process calls `notify` after a commit, and other processes `subscribe` to receive it. So that a busy sender does not
 notify for every commit, `Throttle` makes it skip further notifications for a short *silence* after each one.
 """
 

@@ -139,7 +139,7 @@ def _pass_on(number: int, handler: _Handler) -> None:
 
 
 def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
-    """Put back a previous handler. While duplicates can still arrive, a _DeferredHandler stands in front of it."""
+    """Put back a previous handler. While duplicates can still arrive, wrap it in a _DeferredHandler."""
     current = signal.getsignal(number)
     if isinstance(current, _DeferredHandler):  # An inner block received the request.
         duplicates_until = max(duplicates_until, current.until)

@@ -85,7 +85,7 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
             continue
         is_tree = request.get("scope") in ("TREE", "TAGGED")
         is_cancelable = task.state in (*_CANCELABLE, TaskState.CANCELED) or task.cancel_requested
-        # The cancel of a tree goes on to the descendants even if the root itself can no longer be canceled.
+        # The cancel of a tree applies to the descendants even if the root itself can no longer be canceled.
         is_allowed = is_cancelable or (is_tree and task.state in ENDS) or request.get("scope") == "TAGGED"
         if is_cancelable:
             store.stop(task)

@@ -455,7 +455,7 @@ class _MemoryTransport:
         """
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
-            check_name(query.get(name, "-"), name)  # "-" is a valid name that stands in for a missing filter.
+            check_name(query.get(name, "-"), name)  # The default "-" is a valid name, so a missing filter passes.
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
         self._store.run_maintenance()

@@ -1,6 +1,6 @@
 """Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states.
 
-The in-memory Orbit stands in for a server in tests. `orbit.py` turns each API request into calls of `Store`, which
+The in-memory Orbit replaces a server in tests. `orbit.py` turns each API request into calls of `Store`, which
 follows the server's rules. A task enters through `accept`, runs between `start` and `finish`, and changes its state
 with `move`. There is no background thread: `run_maintenance` applies the time-based changes when a request needs them.
 

@@ -56,7 +56,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     `document` was decoded with literal numbers, which means that each number is a `Literal` with its original text.
     """
     for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key", "unique_key"):
-        check_name(document.get(name, "-"), name)  # "-" is a valid name that stands in for a missing one.
+        check_name(document.get(name, "-"), name)  # The default "-" is a valid name, so a missing field passes.
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
         raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")
     numbers = integers(document, {**_RANGES, "priority": PRIORITY_RANGES[policy]})

@@ -158,7 +158,7 @@ def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> Non
 
 
 def _could_be_meant_for(value: object, default: object) -> bool:
-    """Whether `value` could be meant for a parameter with this default. Only flags, numbers and text are told apart."""
+    """Whether `value` could be meant for a parameter with this default. It checks only flags, numbers and text."""
     value_kind, default_kind = _KINDS.get(type(value)), _KINDS.get(type(default))
     if value_kind is None or default_kind is None or value_kind == default_kind:
         return True

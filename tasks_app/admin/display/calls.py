@@ -48,7 +48,7 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
     # The column `is_sensitive` is never false: it is NULL for a task that is not sensitive.
     is_shown = Q(is_sensitive=None) if among is None else Q(is_sensitive=None, pk__in=among)
     # This uses SUBSTR, because with LEFT, PostgreSQL would fetch the whole value. The extra character reveals whether
-    # the payload goes on.
+    # the payload is longer.
     start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
     is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))  # Every Celery handler has this version.
     # A Celery message with hidden or encoded arguments is read whole, because its call comes from its headers.

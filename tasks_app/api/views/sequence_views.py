@@ -37,7 +37,7 @@ class HaltedSequences(Endpoint):
         responses={200: Returns(page(_HALTED_SEQUENCE), "A page of sequences.")},
     )
     def get(self, request: Request) -> HttpResponse:
-        # `_read` returns finished documents, so `dict` stands in for the function that serializes an item.
+        # `_read` returns finished documents, so the function that serializes an item is just `dict`.
         return self.respond_with_page(["halted sequences", self.principal.namespace_id], self._read, dict)
 
     def _read(self, limit: int, after: halts.Position | None) -> tuple[list[Document], halts.Position | None]:

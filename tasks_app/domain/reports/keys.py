@@ -111,7 +111,7 @@ def busiest(queue: Queue, count: int) -> Busiest:
     """Returns the `count` keys with the most ready and running tasks. The caller must have checked permissions.
 
     This counts every such task, so the counts of a long queue are cached, for `CACHE_FACTOR` times as long as
-    counting took. The keys' settings are always read anew.
+    counting took. The keys' settings are never cached.
     """
     is_long = queue.unfinished > statistics.LONG_QUEUE
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()

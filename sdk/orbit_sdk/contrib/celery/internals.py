@@ -337,7 +337,7 @@ def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
     """
     _wrap_celery()
     has_own_call = trace.task_has_custom(task, "__call__")
-    # The tracer is told that the task does not override these methods. It then calls `run` below instead of a custom
+    # Hide the task's overrides of these methods from the tracer. It then calls `run` below instead of a custom
     # `__call__`, and skips `before_start`.
     hidden = ("__call__",) if is_start else ("__call__", "before_start")
 

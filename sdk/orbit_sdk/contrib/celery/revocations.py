@@ -181,7 +181,7 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         part = targets[start : start + CANCELS_MAX]
         entry_by_target = cancels.find_entries(part)
         # The follower usually learns of a cancel from Orbit's events. An unsent entry may never become a task, and
-        # would then cause no event. So the follower is told to check its delivery at `check_at`. For a few entries,
+        # would then cause no event. So `check_at` schedules a check of its delivery. For a few entries,
         # that is at once (0). For many, it is later, so that the relay can deal with them first.
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS

@@ -54,8 +54,8 @@ class _Place(NamedTuple):
     def can_go_with(self, first: "_Place") -> bool:
         """Return whether the entry can be sent in one request with the first entry of its sequence.
 
-        Both must have the same queue. Orbit treats an item of a deleted queue as refused for good, and goes on to the
-        later items. Relays send that item again, however, so it would arrive out of order.
+        Both must have the same queue. Orbit treats an item of a deleted queue as permanently refused, and continues
+        with the later items. Relays send that item again, however, so it would arrive out of order.
         """
         return self.state == "PENDING" and self.is_due and self.queue_hash == first.queue_hash
 

@@ -5,7 +5,7 @@ each task is a JSON object. The short form stores what tasks have in common only
 `{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`, where the
 optional `members` differ from the template's. A worker that predates this form fails the flow.
 
-The short result of a group is `{"$orbit.results_of": ids}`. Whoever reads the flow's result gets the parts'
+The short result of a group is `{"$orbit.results_of": ids}`. Code that reads the flow's result gets the parts'
 results from those tasks, with `full_result`.
 """
 

@@ -101,7 +101,7 @@ class Routine:
 
 
 class PreparedCall:
-    """Stands in for a handler's function that the child has yet to load, as for a Django task with `process=True`.
+    """Represents a handler's function that the child has yet to load, as for a Django task with `process=True`.
 
     The child calls `prepare` before the attempt begins. Loading the project may set up tracing, and the attempt would
     have no span if that happened only in the call.

@@ -43,8 +43,8 @@ class Burst:
     client: OrbitClient
     worker: Worker
     health: Health
-    # Relays the outbox. It is told whether Orbit has work left, and returns whether it sent or still expects to send
-    # anything.
+    # Relays the outbox. Its argument says whether Orbit has work left. It returns whether it sent or still expects to
+    # send anything.
     send: Callable[[bool], bool] = lambda has_tasks: False
     chores: Sequence[Callable[[], object]] = ()  # They run when the command is quiet, for example to send mail.
     finish: Callable[[], None] = lambda: None  # It runs once, when all work is done.

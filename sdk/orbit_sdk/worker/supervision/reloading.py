@@ -70,7 +70,7 @@ def _wait(
     """Wait until the child must be restarted or the reloader must stop, and return the child's exit code.
 
     A changed file or a request to stop makes the child drain, and a second request makes it exit. If the child has
-    exited by itself, this goes on waiting for a change, unless `is_service` is set.
+    exited by itself, this keeps waiting for a change, unless `is_service` is set.
     """
     has_changed = is_draining = False
     while True:

@@ -4,7 +4,7 @@ Suppose that the step "charge" raises, and the task catches that and runs the st
 ran "charge" again and it succeeded, the customer would pay for a canceled order. So the exception is recorded:
 
 1. `step_ended` notes that a step has raised. Nothing is stored yet, because the task may not catch the exception.
-2. `task_continues` records the exception when the task goes on to a step, a wait or a child.
+2. `task_continues` records the exception when the task proceeds to a step, a wait or a child.
 3. In a later attempt, `recorded` returns the exception, which is raised instead of running the step.
 4. The task may fail with the exception after all, as when it raises it again after a cleanup step. `release` then
    writes a second record that cancels the first, so that a retry runs the step again.

@@ -2,7 +2,7 @@
 
 A task that resumes runs from its start, and so builds its children again. `gathering.py` compares their *fingerprint*
 with the recorded one. They match exactly, in another order, or *loosely*: apart from UUIDs and timestamps, which a
-handler may generate anew in each attempt.
+handler may regenerate in each attempt.
 """
 
 from __future__ import annotations

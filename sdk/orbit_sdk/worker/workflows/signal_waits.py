@@ -10,7 +10,7 @@ A task may wait for the same signal again after a timeout, so each wait needs a 
 - The first wait for a single signal is named after that signal. It records only its deadline, if it has one.
 - A repeated wait, or one for several signals, has a numbered name. Its record lists the signals and the deadline.
 
-`wait` is a `Work` generator, which yields whenever Orbit must store a record before the task goes on.
+`wait` is a `Work` generator, which yields whenever Orbit must store a record before the task continues.
 """
 
 from collections import Counter

@@ -1,7 +1,7 @@
 """Extends the leases of running attempts and records their progress. `attempts.renew` runs the transaction.
 
 A task's row has three times. `lease_until` is the stored end of the lease. `stop_by` is when the attempt must have
-ended: its deadline or timeout, plus a grace period. `granted_until` is the end that the worker is told, and is never
+ended: its deadline or timeout, plus a grace period. `granted_until` is the end that the worker receives, and is never
 after `stop_by`. A renewal that arrives after `granted_until` is refused.
 
 Usually `lease_until` equals `granted_until`. But in a sequence, the next task must not start while the worker is still

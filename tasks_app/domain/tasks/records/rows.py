@@ -69,7 +69,7 @@ class TaskRow:
     retry_on_request: bool | None  # The retry mode ON_REQUEST is stored as NEVER with this flag.
     tags: str | None = None  # all tags, encoded as one text
     sequence_key: str | None = None
-    sequence_continues: bool | None = None  # whether its sequence goes on if it fails
+    sequence_continues: bool | None = None  # whether its sequence continues if it fails
 
     @property
     def attempt_timeout_at(self) -> int | None:

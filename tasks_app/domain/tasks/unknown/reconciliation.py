@@ -2,7 +2,7 @@
 
 `reconcile` takes an operator's decision, and `inquiries/` calls `decide` with a worker's. A task has an *open step* if
 it was interrupted in a step that must not run twice. CONTINUE says that this step completed, and RETRY that it had no
-effect. `correct_step` mends a result that an operator entered for such a step.
+effect. `correct_step` replaces a result that an operator entered for such a step.
 """
 
 import json

@@ -5,7 +5,7 @@ steps never run, because Orbit does their work. A project's step may still requi
 order of the steps.
 
 A project registers each step either for the worker or for the consumer, and the step's methods get that object as
-`parent`. So the controller (`controller.py`), which stands in for Celery's worker, has two `Bootsteps`, and calls
+`parent`. So the controller (`controller.py`), which replaces Celery's worker, has two `Bootsteps`, and calls
 `apply`, `start` and `stop` on each.
 """
 

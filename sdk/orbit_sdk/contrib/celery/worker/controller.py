@@ -185,7 +185,7 @@ class Controller(CeleryWorker):
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
-            # `losses.report` decides what Orbit is told if a child dies. Under `celery worker`, a task that nothing
+            # `losses.report` decides what Orbit receives if a child dies. Under `celery worker`, a task that nothing
             # would repeat or reconcile (a *plain* task) then fails, as it does in Celery.
             on_loss=partial(losses.report, self.app, fails_plain_tasks=self.has_celery_defaults),
         )

@@ -4,7 +4,7 @@
 process starts, calls `register` when it creates its worker, and enters `serving` while that worker runs. Beside the
 worker, it runs `follow` as a background job.
 
-Most of the work is left to the *controller* (`controller.py`). That object stands in for Celery's worker: it reads
+Most of the work is left to the *controller* (`controller.py`). That object replaces Celery's worker: it reads
 Celery's settings, sends its signals and starts its children.
 """
 

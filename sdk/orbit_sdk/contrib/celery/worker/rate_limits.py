@@ -81,7 +81,7 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
             limit for limit in RateLimit.objects.filter(next_start__gt=since) if limit.pk in tasks_by_digest
         ]
         if not recent_limits and not any(task.rate_limit for task in tasks_by_digest.values()):
-            stopping.set()  # There is no limit to watch. The event belongs to this job, so the worker goes on.
+            stopping.set()  # There is no limit to watch. This event stops only this job, not the worker.
         advanced_count = 0
         for limit in recent_limits:
             has_given_turns = limit.next_turn > since

@@ -56,7 +56,7 @@ class Run(Trace):
         """Run the task and return its ending. Raises Unknown if a retry or a replacement could not be stored.
 
         The messages of a retry or a replacement exist only in this process, so they are then lost. The follower can
-        store any other ending later, from what Orbit is told.
+        store any other ending later, from the attempt's report to Orbit.
         """
         try:
             # The task waits for a database connection instead of failing at once, until `should_stop` returns True.

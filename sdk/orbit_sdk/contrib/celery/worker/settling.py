@@ -4,10 +4,10 @@ In those cases, no attempt has stored the final result. A background job, the *f
 `Settlement` for each `Delivery` that is due for a check. The settlement looks up the delivery's task, and acts on what
 it finds:
 
-- The call has not left the outbox. If it was canceled or refused there, Celery is told so.
+- The call has not left the outbox. If it was canceled or refused there, that becomes Celery's result.
 - The task was replayed. The delivery is reopened for the replay.
-- The task is UNKNOWN. If the lost attempt has stored in the delivery how it ended, Orbit is told so.
-- The task has ended. Orbit's final state wins, and replaces whatever Celery was told before.
+- The task is UNKNOWN. If the lost attempt has stored in the delivery how it ended, that outcome is reported to Orbit.
+- The task has ended. Orbit's final state wins, and replaces any result that Celery already has.
 
 `TaskState` is the state of Orbit's task, `State` is that of the delivery, and `states` has Celery's names.
 `requests.revoke` and `requests.fail` end the delivery, store Celery's result and call the hooks. They do nothing if

@@ -186,7 +186,7 @@ class DevelopmentNode:
         return [str(program)]
 
     def _install(self, source: ServerSource, environment: Path) -> None:
-        """Create the virtual environment anew, and install the server in it. Raises ConfigError."""
+        """Create an empty virtual environment, and install the server in it. Raises ConfigError."""
         origin = source.url or "the package index"
         self._report(f"installing the server from {origin}; this takes a minute or two")
         venv = [sys.executable, "-m", "venv", "--clear", str(environment)]

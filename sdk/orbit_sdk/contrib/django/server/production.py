@@ -92,7 +92,7 @@ def production_node(
 
 
 def _setup(node: NodeOptions, guard: DatabaseGuard, site: str, *, is_burst: bool) -> dict[str, object]:
-    """Return what the server is told at its start: the tenant to create, the project's keys, and what to check."""
+    """Return the server's startup configuration: the tenant to create, the project's keys, and what to check."""
     tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
     return {
         "tenant": {**tenant, "tokens": node.tokens},

@@ -47,7 +47,7 @@ def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, st
         body = b""
     elif request.content_type == "multipart/form-data":
         # A multipart body cannot be read again once a middleware has read `request.POST`, so the fields are encoded
-        # anew. That loses nothing, because the site has no file uploads.
+        # again. That loses nothing, because the site has no file uploads.
         body, headers["Content-Type"] = request.POST.urlencode().encode(), "application/x-www-form-urlencoded"
     else:
         body = request.body

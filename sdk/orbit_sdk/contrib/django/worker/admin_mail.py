@@ -35,7 +35,7 @@ CHECK_SECONDS = 60.0
 # this many times as long as the last one took.
 PAUSE_RATIO = 100
 PAUSE_SECONDS_MAX = 600.0
-WAIT_SECONDS = 10.0  # for one mail to be sent, before the check goes on without it
+WAIT_SECONDS = 10.0  # for one mail to be sent, before the check continues without it
 SENDERS_MAX = 10  # While this many mails are still being sent, no further alert is claimed.
 
 
@@ -94,7 +94,7 @@ class AdminMail:
         else:
             advice = "Fix the cause, then resend the tasks:"
             link = f"{self._outbox_url}?state__exact=REFUSED" if self._outbox_url else self._retry_command()
-        # The server cannot see the outbox, so it is told when the latest refusal happened.
+        # The server cannot see the outbox, so the request includes the time of the latest refusal.
         for alert in self._claim({"kind": "REFUSALS", "latest_at": refusals.latest_at.isoformat()}, "failed tasks"):
             self._send(replace(alert, text=refusals.text), advice, link)
 

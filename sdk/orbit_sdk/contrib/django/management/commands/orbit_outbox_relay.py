@@ -115,8 +115,7 @@ class Command(ServiceCommand):
             outcome = relay.run_once()
             self._report(outcome)
             has_made_progress = outcome.seen != outcome.later  # Of the rows `seen`, `later` are still pending.
-            # A round also erases the arguments of some sensitive entries, so the loop goes on while any of those
-            # remain.
+            # A round also erases the arguments of some sensitive entries, so the loop continues while any remain.
             if not has_made_progress and not outcome.has_more_to_erase:
                 break
         while retention is not None and not signals:

@@ -1,1 +1,1 @@
-"""Compares Orbit with other task queues on this machine. Run `make compare`; docs/performance.md has the method."""
+"""Compares Orbit with other task queues on this machine. docs/reference/benchmarks.md has the method."""

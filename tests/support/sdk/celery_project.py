@@ -21,9 +21,12 @@ PATIENT_WORKER = program_source(__file__, "celery_project_patient_worker")
 WEB = program_source(__file__, "celery_project_web")
 
 
-def celery_project(folder: Path, stack: ExitStack, *, tasks: str, settings: str = "") -> Project:
-    """A migrated project in a new database. `tasks` is the text of its `tasks` module."""
-    url = stack.enter_context(private_database("celery"))
+def celery_project(folder: Path, stack: ExitStack, *, tasks: str, settings: str = "", database: str = "celery") -> Project:
+    """A migrated project in a new database. `tasks` is the text of its `tasks` module.
+
+    Projects that exist at the same time need different names in `database`.
+    """
+    url = stack.enter_context(private_database(database))
     project = project_on(url, folder, stack)
     create_orbit_database(url)
     project.node["SETTINGS"] = dict(FAST_SCANS)

@@ -335,7 +335,7 @@ def test_a_burst_settles_results_and_leaves_a_restored_retry_to_an_operator(idle
 @pytest.mark.parametrize(("decision", "follower"), [("FAILED", "sent_errback"), ("SUCCEEDED", "plain")])
 def test_what_follows_a_decision_about_a_restored_task_is_unknown_too(tmp_path, decision, follower):
     with ExitStack() as stack:
-        driver = Driver(celery_project(tmp_path, stack, tasks=TASKS, settings=SETTINGS))
+        driver = Driver(celery_project(tmp_path, stack, tasks=TASKS, settings=SETTINGS, database="decided"))
         project = driver.project
         project.manage("orbit", "--burst")
         driver.send("restored", "plain.s().on_error(sent_errback.s())")

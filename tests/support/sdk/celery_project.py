@@ -21,7 +21,9 @@ PATIENT_WORKER = program_source(__file__, "celery_project_patient_worker")
 WEB = program_source(__file__, "celery_project_web")
 
 
-def celery_project(folder: Path, stack: ExitStack, *, tasks: str, settings: str = "", database: str = "celery") -> Project:
+def celery_project(
+    folder: Path, stack: ExitStack, *, tasks: str, settings: str = "", database: str = "celery"
+) -> Project:
     """A migrated project in a new database. `tasks` is the text of its `tasks` module.
 
     Projects that exist at the same time need different names in `database`.

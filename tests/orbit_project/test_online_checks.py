@@ -17,7 +17,11 @@ KEY = ("tasks_app", "0048_sequence_tag_failure_checks")
 
 def migrate(*, backwards=False, operations=None):
     loader = MigrationLoader(None)
-    migration, state = loader.graph.nodes[KEY], loader.project_state(KEY, at_end=False)
+    migration = loader.graph.nodes[KEY]
+    # SQLite rebuilds a table from this state, so the state must have the columns that later migrations have added.
+    state = loader.project_state()
+    for operation in migration.operations:
+        state.remove_constraint("tasks_app", operation.model_name, operation.constraint.name)
     migration.operations = migration.operations[:operations]
     with connection.schema_editor(atomic=False) as editor:
         (migration.unapply if backwards else migration.apply)(state, editor)

@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
+from django.db import connection
 
 from tasks_app.domain.tasks.queries import id_search, task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
@@ -175,6 +176,8 @@ def test_ready_tasks_of_a_tag_add_no_work_for_its_running_ones(tenant, monkeypat
     few = work_of_list(tenant, [running], states=[TaskState.RUNNING])
 
     f.submit_many(tenant, 100, tags=("a",))
+    if connection.vendor == "postgresql":  # After a vacuum between tests, the planner may take the table for empty.
+        f.execute("ANALYZE orbit_task_tag")
 
     assert_not_more(work_of_list(tenant, [running], states=[TaskState.RUNNING]), few)
 

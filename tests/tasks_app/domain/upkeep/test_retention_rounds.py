@@ -2,6 +2,7 @@
 
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 from django.db import connection, transaction
@@ -10,6 +11,7 @@ from orbit_project.serving import maintenance
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.upkeep import retention
 from tasks_app.domain.upkeep.retention import Retention, pacing, queries, rounds
+from tasks_app.management.commands import orbit_prune
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import periodic
 from tasks_app.shared.generated_keys import new_direct_key
@@ -192,7 +194,9 @@ def test_nodes_wait_while_orbit_prune_runs(tenant, monkeypatch):
     running, steps = node(), []
     run_round(running)
     old_tasks(tenant, 150)
-    monkeypatch.setattr(time, "sleep", lambda seconds: steps.append(run_round(running)))
+    # Only the command's own pauses count, because other threads sleep too.
+    clock = SimpleNamespace(sleep=lambda seconds: steps.append(run_round(running)))
+    monkeypatch.setattr(orbit_prune, "time", clock)
 
     output("orbit_prune")
 

@@ -135,7 +135,9 @@ LIBRARY_TESTS = (
 )
 # pytest collects these files only when they are named.
 PROJECT_TESTS = tuple(
-    str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/project_*.py")) if path.parent.name != "support"
+    str(path.relative_to(ROOT))
+    for path in sorted(ROOT.glob("tests/**/project_*.py"))
+    if path.parent.name not in ("support", "sources")
 )
 CELERY_PROJECT_TESTS = tuple(path for path in PROJECT_TESTS if "/celery/" in path)
 DJANGO_PROJECT_TESTS = tuple(path for path in PROJECT_TESTS if path not in CELERY_PROJECT_TESTS)

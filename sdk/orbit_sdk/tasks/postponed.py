@@ -21,6 +21,7 @@ class _Item(NamedTuple):
     enqueue: Callable[[], None]
     delay: float
     due_at: float
+    error_class: type[Exception]  # of the latest attempt
 
 
 class Postponed:
@@ -48,11 +49,11 @@ class Postponed:
             enqueue()
         except _GENERAL_ERRORS:
             raise
-        except Exception:
+        except Exception as error:
             self._check_health()
             delay = 0.0 if earlier is None else min(2 * earlier.delay + 1, LONGEST_DELAY_SECONDS)
-            self._items[name] = _Item(enqueue, delay, time.monotonic() + delay)
-            if earlier is None:
+            self._items[name] = _Item(enqueue, delay, time.monotonic() + delay, type(error))
+            if earlier is None or earlier.error_class is not type(error):
                 _log.exception("The %s cannot be enqueued, and will be retried.", name)
             return False
         if self._items.pop(name, None) is not None:

@@ -1,7 +1,7 @@
 """A follow-up task that cannot be enqueued is retried, and does not block those behind it."""
 
 import pytest
-from django.db import DataError
+from django.db import DataError, ProgrammingError
 from django.test import override_settings
 
 from orbit_sdk import App, PermissionDenied, Unknown
@@ -11,6 +11,7 @@ from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.shared.failures import FAILURES_MAX
+from orbit_sdk.tasks.postponed import Postponed
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import sent, settings_of
 
@@ -70,6 +71,35 @@ def test_failures_pass_those_whose_calls_cannot_be_written(orbit, caplog, count)
     BROKEN.clear()
     orbit.run_pending()
     assert sorted(CALLS) == list(range(count + 1))
+
+
+def test_a_retry_is_logged_again_only_if_its_error_is_of_another_class(caplog):
+    errors = [DataError("too long"), DataError("still too long"), ProgrammingError("no such column")]
+
+    def enqueue():
+        raise errors.pop(0)
+
+    postponed = Postponed()
+    while errors:
+        postponed.attempt("on_failure task of task 1", enqueue)
+
+    assert [str(logged.exc_info[1]) for logged in caplog.records] == ["too long", "no such column"]
+
+
+@pytest.mark.parametrize("key", [lambda job, **details: job / 2, lambda job, **details: job.pk, lambda *_, **__: 7])
+@pytest.mark.parametrize("option", ["on_failure", "on_settled"])
+def test_a_call_whose_key_function_fails_is_skipped(orbit, caplog, option, key):
+    follower = task(resource_key=key)(record)
+    result = task(**{option: follower})(fail if option == "on_failure" else lose).enqueue("bad")
+    orbit.run_pending()
+    if option == "on_settled":
+        settle(orbit, [result])
+
+    orbit.run_pending()
+
+    assert CALLS == []
+    assert "cannot be enqueued and is skipped" in caplog.text
+    assert "will be retried" not in caplog.text
 
 
 def test_refused_entries_pass_one_whose_call_cannot_be_written(orbit):

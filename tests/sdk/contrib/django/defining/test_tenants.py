@@ -11,6 +11,7 @@ from uuid import UUID
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
+from django.utils import timezone
 
 from orbit_sdk import ConfigError, Debounce, Done, Fail, Unknown
 from orbit_sdk.contrib.django import OrbitBackend, task
@@ -165,6 +166,26 @@ def test_without_the_option_nothing_changes(orbit, settings):
     orbit.run_pending()
     row = orbit.get_task(result.id)
     assert (row.resource_key, row.tags) == ("one", ("tenant:globex",))
+
+
+def test_the_guides_steps_move_waiting_tasks_and_schedules_to_a_tenant(orbit, settings):
+    settings.TASKS = settings_of()
+    reminding = task(unique=True, tags=of_order)(record).using(run_after=timezone.now() + HOUR)
+    scheduled = task(record_outcome)
+    reminding.enqueue(7)
+    scheduled.set_schedule("hourly", HOUR, args=[7, None])
+    orbit.run_pending()
+
+    settings.TASKS = settings_of(**OPTIONS)
+    reminding.get_backend().cancel_all(tag="order:7")
+    scheduled.delete_schedule("hourly")
+    with use_tenant("acme"):
+        reminding.enqueue(7)
+        scheduled.set_schedule("hourly", HOUR, args=[7, None])
+    orbit.run_pending()
+    orbit.advance(3600)
+
+    assert tenants_that_ran(orbit) == ["acme", "acme"]
 
 
 def test_a_failure_halts_only_the_sequence_of_its_tenant(orbit):

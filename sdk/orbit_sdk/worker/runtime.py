@@ -184,7 +184,7 @@ class Runtime:
     async def _prepare(self) -> None:
         """Wait until the pools' child processes have started, and then call `before_connecting`.
 
-        It returns early if the worker is told to stop.
+        It returns early if the worker begins to drain.
         """
         starting = [child for pool in self._pools for child in pool.fill()]  # futures, one for each child
         while not all(child.done() for child in starting):

@@ -68,7 +68,7 @@ def _renewable(tx: Tx, tasks: LockedTasks, ref: AttemptRef) -> TaskRow | None:
 
 
 def _keep_running_in_sequence(ledger: Ledger, row: TaskRow | None, ref: AttemptRef) -> None:
-    """Keeps a task RUNNING although its worker is told to stop, because nothing in its sequence may start beside it."""
+    """Keeps a task RUNNING after a stop request, because nothing in its sequence may start beside it."""
     if row is not None and row.sequence_key is not None and row.is_held_by(ref, TaskState.RUNNING):
         ledger.note(row, changes={"lease_until": lease_end(row, ledger.tx.now_us)})
 

@@ -3,8 +3,8 @@
 Incidents are computed from the tasks and their last attempts, so the transaction that ends a task writes nothing for
 them. An incident ends when its last task is resolved.
 
-The API, the admin site and alerts list them. A task *needs a person* unless workers are being asked about its outcome
-(`inquiries/`).
+The API, the admin site and alerts list them. A task's `needs_person` says that an operator must resolve it. That is
+the case unless workers are being asked about its outcome (`inquiries/`).
 """
 
 import hashlib

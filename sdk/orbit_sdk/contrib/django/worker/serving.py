@@ -1,7 +1,7 @@
 """Assembles what `manage.py orbit` runs: the worker, and the background jobs that run once per command.
 
 The command creates a `ProjectService`, and asks it for the worker and for the jobs. A job is a function that runs in
-its own thread until it is told to stop. If the worker has a supervisor, the jobs run in the supervisor's process. Each
+its own thread until the command stops. If the worker has a supervisor, the jobs run in the supervisor's process. Each
 process that runs tasks does so inside `serving` and, usually, `discovering_tasks`.
 
 A *library* is a source of tasks other than Django's tasks and Apps, such as Celery. With `--burst`, the command exits

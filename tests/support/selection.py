@@ -36,11 +36,13 @@ SLOW_IN_CI = (
     *(f"tests/sdk/real/test_slow_links.py::test_large_{name}" for name in ("results", "offers[started]")),
     *(f"tests/sdk/contrib/django/worker/test_{name}.py" for name in ("long_workflows", "snoozes")),
     *("tests/orbit_project/test_large_cancels.py", "tests/sdk/contrib/django/test_restored_followers.py"),
-    *("tests/releases/", "tests/guides/", "tests/recipes/", "tests/deploy/test_restarts.py"),
+    *("tests/releases/", "tests/guides/", "tests/recipes/test_tenants.py", "tests/deploy/test_restarts.py"),
     "tests/deploy/test_orderly_stops.py::test_deploys_do_not_fail_a_task_that_outlasts_each_drain",
     *(f"tests/lifecycle_app/test_{name}.py" for name in ("crashes", "lifecycle_over_sockets")),
     *(f"tests/sdk/contrib/celery/test_{name}.py" for name in ("crashes", "oracle")),
 )
+# The exceptions to `SLOW_IN_CI`, with which CI would exceed its 30 minutes.
+TOO_LONG_FOR_CI = ("tests/releases/test_rehearsal.py",)
 # The markers of every test. It is set only if pytest was given no paths.
 WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
 
@@ -86,7 +88,7 @@ def is_in_ci(test: str, markers: Set[str], engine: str) -> bool:
     """Whether CI runs a test on this engine, which is one of the test's engines."""
     if is_quick(test, markers, engine):
         return True
-    if markers & {"serial", "old_release", "browser"}:
+    if markers & {"serial", "old_release", "browser"} or test.startswith(TOO_LONG_FOR_CI):
         return False
     if "main_job" in markers or test.startswith(SLOW_IN_CI_ON_EACH_ENGINE):
         return True

@@ -9,6 +9,7 @@ from tests.support.project_environments import django_versions
 from tests.support.selection import (
     SLOW_IN_CI,
     SLOW_IN_CI_ON_EACH_ENGINE,
+    TOO_LONG_FOR_CI,
     WHOLE_SUITE,
     areas_without_quick_test,
     engines_of,
@@ -95,7 +96,7 @@ def test_the_tests_that_ci_repeats_by_name_exist(pytestconfig):
         pytest.skip("needs the whole suite to be collected")
     tests = pytestconfig.stash[WHOLE_SUITE]
 
-    named = (*SLOW_IN_CI, *SLOW_IN_CI_ON_EACH_ENGINE)
+    named = (*SLOW_IN_CI, *SLOW_IN_CI_ON_EACH_ENGINE, *TOO_LONG_FOR_CI)
     assert [name for name in named if not any(test.startswith(name) for test in tests)] == []
 
 

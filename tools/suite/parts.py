@@ -39,7 +39,7 @@ DOMAIN = (
     *("tests/tasks_app", "tests/workers_app", "tests/lifecycle_app"),
     *("--ignore=tests/tasks_app/api", "--ignore=tests/tasks_app/management"),
 )
-ON_POSTGRESQL = Part("features", POSTGRESQL, ORDINARY, 3)
+ON_POSTGRESQL = Part("features", POSTGRESQL, ORDINARY, 4)
 ON_SQLITE = Part("unit and domain tests", SQLITE, ORDINARY, 2)
 ON_MARIADB = Part("domain tests", MYSQL, ORDINARY, 2)
 # Playwright's event loop stays in its thread, so these tests need a process of their own.

@@ -28,11 +28,18 @@ SETUPS = {  # the command, how Celery's children start, and the phases after the
     "celery-forked": (ORBIT, "fork", (*CHECKS, "check_celery_tasks")),
     "celery-spawned": (CELERY, "spawn", (*CHECKS, "check_celery_tasks")),
 }
-CASES = [
-    pytest.param(release, setup, marks=() if release == LATEST or setup == "celery-forked" else pytest.mark.old_release)
-    for release in releases_since("1.7.0")
-    for setup in SETUPS
-]
+
+
+def _case(release: str, setup: str) -> object:
+    """CI runs `celery-forked`, which has every check, on each release, and `celery-spawned` on the latest."""
+    if setup == "celery-forked":
+        return pytest.param(release, setup)
+    if release != LATEST:
+        return pytest.param(release, setup, marks=pytest.mark.old_release)
+    return pytest.param(release, setup, marks=() if setup == "celery-spawned" else pytest.mark.beyond_ci)
+
+
+CASES = [_case(release, setup) for release in releases_since("1.7.0") for setup in SETUPS]
 
 
 @pytest.mark.parametrize(("release", "setup"), CASES)

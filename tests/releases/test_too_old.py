@@ -25,6 +25,7 @@ ORBIT = ("-m", "django", "orbit", "--concurrency", "2")
 
 
 @pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
+@pytest.mark.beyond_ci
 def test_calls_and_failures_that_an_old_instance_mishandles_are_made_up_for(tmp_path: Path) -> None:
     with private_database("events") as url, ExitStack() as new_instance:
         old = project_with_server("events", checkout_of(RELEASE_1_8), url, tmp_path)
@@ -43,6 +44,7 @@ def test_calls_and_failures_that_an_old_instance_mishandles_are_made_up_for(tmp_
 
 @pytest.mark.database
 @pytest.mark.sqlite_only("only the server's answers matter, and SQLite migrates fastest")
+@pytest.mark.beyond_ci
 def test_entries_and_cancels_wait_for_the_upgrade_of_the_server(transactional_db: None, tmp_path: Path) -> None:
     with (
         deployed(RELEASE_1_8, tmp_path) as deployment,

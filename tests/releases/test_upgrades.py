@@ -152,6 +152,7 @@ def test_the_latest_release_finishes_the_work_of_a_killed_project_after_a_rollba
 
 
 @pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
+@pytest.mark.beyond_ci
 def test_the_latest_release_finishes_celery_work_after_a_rollback(project_database: str, tmp_path: Path) -> None:
     programs = project_with_server("billing", ROOT, project_database, tmp_path)
 

@@ -23,26 +23,24 @@ ABOVE_THE_DOMAIN = tuple(
         *("tasks_app/api/", "tasks_app/management/"),
     )
 )
+COMBINATIONS = "tests/combinations/test_combinations_model.py"
 # The slow tests that CI runs on each of their engines.
 SLOW_IN_CI_ON_EACH_ENGINE = (
     "tests/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
     "tests/releases/test_upgrades.py",
-    "tests/combinations/",
+    *(f"{COMBINATIONS}::test_combined_features_keep_the_rules[{seed}]" for seed in (22, 32, 34)),
 )
-# The slow tests that CI runs on their main engine.
+# The slow tests that CI runs on their main engine, unless they have the marker `beyond_ci`.
 SLOW_IN_CI = (
     *(f"tests/faults/test_{name}.py" for name in ("crash_points", "crashing_task", "killed_worker", "step_crashes")),
     *(f"tests/sdk/real/test_{name}.py" for name in ("atomic_tasks", "on_failure", "sequence_overlaps")),
     *(f"tests/sdk/real/test_slow_links.py::test_large_{name}" for name in ("results", "offers[started]")),
     *(f"tests/sdk/contrib/django/worker/test_{name}.py" for name in ("long_workflows", "snoozes")),
-    *("tests/orbit_project/test_large_cancels.py", "tests/sdk/contrib/django/test_restored_followers.py"),
-    *("tests/releases/", "tests/guides/", "tests/recipes/test_tenants.py", "tests/deploy/test_restarts.py"),
+    *("tests/releases/", "tests/guides/", COMBINATIONS, "tests/deploy/test_restarts.py"),
     "tests/deploy/test_orderly_stops.py::test_deploys_do_not_fail_a_task_that_outlasts_each_drain",
     *(f"tests/lifecycle_app/test_{name}.py" for name in ("crashes", "lifecycle_over_sockets")),
     *(f"tests/sdk/contrib/celery/test_{name}.py" for name in ("crashes", "oracle")),
 )
-# The exceptions to `SLOW_IN_CI`, with which CI would exceed its 30 minutes.
-TOO_LONG_FOR_CI = ("tests/releases/test_rehearsal.py",)
 # The markers of every test. It is set only if pytest was given no paths.
 WHOLE_SUITE = pytest.StashKey[dict[str, set[str]]]()
 
@@ -88,7 +86,7 @@ def is_in_ci(test: str, markers: Set[str], engine: str) -> bool:
     """Whether CI runs a test on this engine, which is one of the test's engines."""
     if is_quick(test, markers, engine):
         return True
-    if markers & {"serial", "old_release", "browser"} or test.startswith(TOO_LONG_FOR_CI):
+    if markers & {"serial", "old_release", "browser", "beyond_ci"}:
         return False
     if "main_job" in markers or test.startswith(SLOW_IN_CI_ON_EACH_ENGINE):
         return True

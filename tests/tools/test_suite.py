@@ -9,7 +9,6 @@ from tests.support.project_environments import django_versions
 from tests.support.selection import (
     SLOW_IN_CI,
     SLOW_IN_CI_ON_EACH_ENGINE,
-    TOO_LONG_FOR_CI,
     WHOLE_SUITE,
     areas_without_quick_test,
     engines_of,
@@ -76,6 +75,7 @@ def test_the_full_suite_runs_the_main_workflow_on_each_django():
         ("faults", "processes main_job", "mysql postgresql sqlite"),
         ("releases", "processes each_engine slow", "postgresql"),
         ("releases", "processes slow old_release", ""),
+        ("releases", "processes slow beyond_ci", ""),
         ("tasks_app/domain", "database", "mysql postgresql"),
         ("tasks_app/domain", "database slow", ""),
         ("faults", "processes mariadb_only", "mysql"),
@@ -96,7 +96,7 @@ def test_the_tests_that_ci_repeats_by_name_exist(pytestconfig):
         pytest.skip("needs the whole suite to be collected")
     tests = pytestconfig.stash[WHOLE_SUITE]
 
-    named = (*SLOW_IN_CI, *SLOW_IN_CI_ON_EACH_ENGINE, *TOO_LONG_FOR_CI)
+    named = (*SLOW_IN_CI, *SLOW_IN_CI_ON_EACH_ENGINE)
     assert [name for name in named if not any(test.startswith(name) for test in tests)] == []
 
 

@@ -186,7 +186,8 @@ class _JobRunner:
         self._routine = routine
         self._credentials = credentials
         self._publisher = ChildPublisher(credentials)
-        self._jobs: queue.SimpleQueue[tuple[_Job, Context] | None] = queue.SimpleQueue()
+        # Not a SimpleQueue, whose timed `get` waits forever if a signal's handler returns after the deadline.
+        self._jobs: queue.Queue[tuple[_Job, Context] | None] = queue.Queue()
         self._running: _Job | None = None
         self._lock = threading.Lock()  # for sending, and for the end of the running job
         self._unsent_progress: Progress | None = None

@@ -16,7 +16,8 @@ class MainThread:
     """A queue of calls, which other threads fill with `call` and the main thread works off with `serve`."""
 
     def __init__(self) -> None:
-        self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = queue.SimpleQueue()
+        # Not a SimpleQueue, whose timed `get` waits forever if a signal's handler returns after the deadline.
+        self._calls: queue.Queue[tuple[Callable[[], Any], Future[Any]]] = queue.Queue()
 
     def call(self, function: Callable[..., Any], *args: Any) -> Any:
         """Have the main thread call `function` in this context. Wait, and return its value or raise its error."""

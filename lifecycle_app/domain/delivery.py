@@ -102,7 +102,7 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
     def run(tx: Tx, *, include_sent: bool = False) -> list[Command]:
         if not connected.row().exists():
             return []  # A newer connection has replaced this one, and will send the commands.
-        intents = OperationIntent.objects.select_for_update().filter(namespace_id=connected.namespace_id, gid__in=gids)
+        intents = OperationIntent.objects.of_gids(connected.namespace_id, gids).select_for_update()
         commands = []
         for intent in intents.order_by("gid"):
             action = COMMANDS.get(intent.state)  # None if nothing is sent in this state

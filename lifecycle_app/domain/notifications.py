@@ -21,7 +21,7 @@ from lifecycle_app import limits, telemetry, wakeups
 from lifecycle_app.models import Notification, OperationIntent
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.index_hints import Opaque, using_index
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.instants import US_PER_MS, format_rfc3339, to_datetime
 from tasks_app.outbound.http_call import call_once
@@ -84,7 +84,7 @@ def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], 
     newest_ids: dict[int, str] = {}
     # The intents are locked, so no other transaction adds notifications for them.
     for batch in limits.batches(sorted({intent.gid for intent in intents})):
-        rows = _of_gids(batch).filter(namespace_id=intents[0].namespace_id)
+        rows = of_gids(intents[0].namespace_id, batch)
         for notification_id, gid, operation_id, status in rows.values_list("pk", "gid", "operation_id", "status"):
             announced.add((operation_id, status))
             newest_ids[gid] = max(notification_id, newest_ids.get(gid, ""))
@@ -103,7 +103,12 @@ def _id_after(previous: str | None, now_us: int) -> str:
     return f"{int(previous, 16) + 1:032x}"
 
 
-def _of_gids(gids: Collection[int | str]) -> QuerySet[Notification]:
+def of_gids(namespace_id: str, gids: Collection[int | str]) -> QuerySet[Notification]:
+    """Selects the notifications of these downloads, without reading those of the namespace's others."""
+    return _in_any_namespace(gids).filter(namespace_id=Opaque(namespace_id))
+
+
+def _in_any_namespace(gids: Collection[int | str]) -> QuerySet[Notification]:
     return using_index(Notification.objects.filter(gid__in=gids), "notification_of_gid")
 
 
@@ -137,7 +142,7 @@ def take_due() -> list[Notification]:
 def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
     """Postpones each notification whose gid has an earlier undelivered one, and returns the others."""
     first_ids: dict[tuple[str, int], str] = {}
-    undelivered = _of_gids({row.gid for row in due}).filter(next_attempt_at__isnull=False)
+    undelivered = _in_any_namespace({row.gid for row in due}).filter(next_attempt_at__isnull=False)
     for notification_id, namespace_id, gid in sorted(undelivered.values_list("pk", "namespace_id", "gid")):
         first_ids.setdefault((namespace_id, gid), notification_id)
     successors = {row.pk for row in due if row.pk != first_ids[row.namespace_id, row.gid]}
@@ -184,7 +189,7 @@ def _record_delivery(tx: Tx, sent: Notification) -> None:
         delivered_at=tx.now_us, next_attempt_at=None
     )
     if settings.ORBIT.notify_all_changes:
-        undelivered = _of_gids([sent.gid]).filter(namespace_id=sent.namespace_id, next_attempt_at__isnull=False)
+        undelivered = of_gids(sent.namespace_id, [sent.gid]).filter(next_attempt_at__isnull=False)
         if successor_id := min(undelivered.values_list("pk", flat=True), default=None):
             Notification.objects.filter(pk=successor_id, attempts=0).update(next_attempt_at=tx.now_us)
 

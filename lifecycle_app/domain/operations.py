@@ -16,7 +16,7 @@ from django.db.models import Exists, OuterRef, QuerySet, Subquery
 from lifecycle_app.domain import transitions
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import IntentState
-from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.index_hints import Opaque, using_index
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
@@ -45,7 +45,7 @@ def page(
     `behind` is the cursor that the previous page returned, or None for the first page. Intents come first, newest
     first, and imported downloads follow.
     """
-    intents: QuerySet[OperationIntent] = _NEWEST_FIRST.filter(namespace_id=namespace_id)
+    intents: QuerySet[OperationIntent] = _NEWEST_FIRST
     imported = _imported_downloads(namespace_id, requester)
     if states:
         intents = intents.filter(state__in=states)
@@ -56,7 +56,9 @@ def page(
         intents = intents.filter(operation_id__lt=behind)
 
     fetch_count = limit + 1  # The extra operation shows whether there is another page.
-    if requester is not None:
+    if requester is None:
+        intents = intents.filter(namespace_id=namespace_id)
+    else:
         intents = _of_requester(intents, namespace_id, requester, fetch_count)
     operations = list(intents[:fetch_count])
     includes_imported = not states or IntentState.SUBMITTED in states  # They all count as SUBMITTED.
@@ -79,14 +81,14 @@ def _imported_downloads(namespace_id: str, requester: str | None) -> QuerySet[Li
     has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
     # `Delivery.NONE` means that the download has never had a command for a storage node. That is true of every imported
     # download and of few others, so the condition shortens the scan.
-    downloads = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
+    downloads = LifecycleTask.objects.filter(~has_intent, namespace_id=Opaque(namespace_id), delivery=Delivery.NONE)
     return downloads if requester is None else downloads.filter(requester=requester)
 
 
 def _of_requester(
     intents: QuerySet[OperationIntent], namespace_id: str, requester: str, count: int
 ) -> QuerySet[OperationIntent]:
-    """Narrows `intents` to those of one requester. The result includes at least the newest `count`, if they exist.
+    """Narrows `intents` to those of one namespace and requester. The result includes at least the newest `count`.
 
     A plain filter could read the whole namespace, because the requester is a column of the download and the sort key is
     a column of the intent. So the search begins in the table that is cheaper for this requester:
@@ -96,10 +98,10 @@ def _of_requester(
     """
     unhinted = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
     downloads = using_index(unhinted, "lifecycle_task_of_requester")
-    among_newest = _search_newest_intents(intents, downloads, requester, count)
+    among_newest = _search_newest_intents(intents.filter(namespace_id=namespace_id), downloads, requester, count)
     if among_newest is not None:
         return among_newest
-    return _search_all_downloads(intents, downloads, count)
+    return _search_all_downloads(intents.filter(namespace_id=Opaque(namespace_id)), downloads, count)
 
 
 def _search_newest_intents(

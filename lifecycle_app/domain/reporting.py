@@ -123,8 +123,8 @@ def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]
 
 
 def _lock_by_gid(model: type[Row], namespace_id: str, gids: list[int]) -> dict[int, Row]:
-    rows = model._default_manager.select_for_update().filter(namespace_id=namespace_id).order_by("gid")
-    return {row.gid: row for batch in batches(gids) for row in rows.filter(gid__in=batch)}
+    rows = model.objects.select_for_update().order_by("gid")
+    return {row.gid: row for batch in batches(gids) for row in rows.of_gids(namespace_id, batch)}
 
 
 def _facts(node: Connected, entry: ReportedTask, revision: int | None) -> evidence.Facts:

@@ -14,6 +14,7 @@ from operator import attrgetter
 
 from django.db.models import QuerySet
 
+from lifecycle_app.domain import notifications
 from lifecycle_app.models import Notification
 from tasks_app import ids
 from tasks_app.databases.index_hints import using_index
@@ -95,7 +96,7 @@ def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[No
     These must get their positions before the batch does, to keep each download (gid) in order. Otherwise a reader of
     the whole history could see a download's COMPLETE first, and its earlier DOWNLOADING afterwards.
     """
-    of_gids = Notification.objects.filter(namespace_id=namespace_id, gid__in={change.gid for change in batch})
+    of_gids = notifications.of_gids(namespace_id, {change.gid for change in batch})
     # Position and id are compared in Python. With those conditions in SQL, the database might choose the feed's index
     # instead of the gid's, and scan the namespace's whole history.
     all_changes = of_gids.only("pk", "position")

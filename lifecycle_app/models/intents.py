@@ -12,6 +12,7 @@ In the constraints, `exactly_when` requires a column to be set if and only if th
 NULL unless it holds.
 """
 
+from collections.abc import Iterable
 from typing import Self, TypeVar
 
 from django.db import models
@@ -22,6 +23,7 @@ from lifecycle_app import limits
 from lifecycle_app.models.storage_nodes import StorageNode
 from lifecycle_app.states import DELETING, HAS_TASK, NOT_CERTAIN, IntentState
 from lifecycle_app.statuses import TEXTS, DisplayStatus
+from tasks_app.databases.index_hints import Opaque
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField, Reference
 from tasks_app.models import Namespace
 from tasks_app.models.constraints import at_least, exactly_when, in_range, is_member, only_when
@@ -33,7 +35,10 @@ STATUS_CHOICES = [(status.value, TEXTS[status]["en"]) for status in DisplayStatu
 
 class GidQuerySet(models.QuerySet[M]):
     def of(self, namespace_id: str, gid: int) -> Self:
-        return self.filter(namespace_id=namespace_id, gid=gid)
+        return self.filter(namespace_id=Opaque(namespace_id), gid=gid)
+
+    def of_gids(self, namespace_id: str, gids: Iterable[int]) -> Self:
+        return self.filter(namespace_id=Opaque(namespace_id), gid__in=gids)
 
 
 def _state_in(states: frozenset[IntentState]) -> Q:

@@ -80,6 +80,10 @@ class Dialect(ABC):
     def force_unique_index(self, name: str) -> str:
         """Like `force_index`, for an index that may belong to a unique constraint."""
 
+    def opaque(self, value: str) -> str:
+        """Wraps the SQL of a value so that the planner does not look the value up in its statistics."""
+        return value
+
     @abstractmethod
     def union_all(self, selects: Sequence[str]) -> str:
         """Combines SELECTs that each have their own ORDER BY and LIMIT."""

@@ -1,9 +1,9 @@
-"""Adds an index hint to a queryset. Django has no API for that."""
+"""Steers a queryset to the right index. Django has no API for that."""
 
 from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
-from django.db.models import Model, QuerySet
+from django.db.models import Model, QuerySet, Value
 from django.db.models.sql.datastructures import BaseTable
 
 from tasks_app.databases.backend import backend_of
@@ -29,6 +29,18 @@ def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
 def with_ids(model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
     """Selects rows by primary key. Without the hint, InnoDB scans a table that its statistics describe as small."""
     return using_index(model._default_manager.filter(pk__in=ids), PRIMARY)
+
+
+class Opaque(Value):
+    """A value for which the planner expects an average number of rows.
+
+    PostgreSQL expects one row for a tenant that its statistics lack. It may then search for a key by reading all of the
+    tenant's rows, through any index that begins with the tenant. An opaque tenant makes such an index look costly.
+    """
+
+    def as_sql(self, compiler: Any, connection: Any) -> Any:
+        sql, params = super().as_sql(compiler, connection)
+        return backend_of(connection).dialect.opaque(sql), params
 
 
 class _HintedTable(BaseTable):

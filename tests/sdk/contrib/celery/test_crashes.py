@@ -162,10 +162,12 @@ class TestWithWorker:
         driver.send("broken", run=[FAIL])
         driver.wait_in_orbit("broken", "FAILED")
         change_task(driver, "broken", "payload = REPLACE(payload, 'embed', 'other')")
+        original_id = driver("task_of('broken').task_id")
 
         driver("replay('broken')")
 
         driver.wait_in_orbit("broken", "FAILED")
+        assert driver("task_of('broken').task_id") != original_id
         driver.wait("deliveries_of('broken').get().state", "FAILURE")
 
     def test_a_waiting_replay_is_pending_and_can_be_revoked_and_replayed(self, driver):

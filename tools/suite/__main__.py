@@ -9,7 +9,7 @@ from tests.support import project_environments
 from tools.steps import StepFailed, run_main
 from tools.suite import parts, runner
 from tools.suite.parts import Part
-from tools.suite.preparation import chromium, prepare
+from tools.suite.preparation import chromium, compile_tests, prepare
 from tools.suite.summary import summarize
 
 
@@ -23,6 +23,8 @@ def main() -> int:
     if chromium() is None and any(part.needs_browser for part in chosen):
         print("skipped: the browser tests, which need Chromium   (apt-get install chromium-headless-shell)")
         chosen = [part for part in chosen if not part.needs_browser]
+    if options.ci:
+        compile_tests()
 
     results = [result for result in runner.run(chosen, arguments) if result.counts or result.has_failed]
     if not results:

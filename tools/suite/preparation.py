@@ -14,7 +14,7 @@ from tests.support import project_environments
 from tests.support.mariadb import MariaDBUnavailable, start_private_mariadb
 from tests.support.postgres import PostgresUnavailable, private_postgres
 from tools import environment, system_packages
-from tools.steps import StepFailed, Steps
+from tools.steps import LOGS, StepFailed, Steps, emptied, run_program
 from tools.suite import wheels
 from tools.suite.parts import Part
 from tools.suite.wheels import Installation
@@ -31,6 +31,20 @@ def prepare() -> None:
         step.result = f"installed {' '.join(installed)}" if installed else "nothing to install"
     for_browsers = () if chromium() is None else (environment.BROWSER_GROUP,)
     environment.ensure_step(steps, (*environment.TEST_GROUPS, *for_browsers))
+
+
+def compile_tests() -> None:
+    """Cache the bytecode of the tests and of what they import. Raises StepFailed.
+
+    In a fresh clone, the processes that start together would otherwise each compile every module.
+    """
+    run_program(
+        [environment.PYTHON, "-m", "pytest", "--collect-only", "-qqq"],
+        environ=environment.clean_environ(PYTHONDONTWRITEBYTECODE=""),
+        log=emptied(LOGS / "collect-tests.txt"),
+        cause="pytest could not collect the tests",
+        next_command=".venv/bin/pytest --collect-only -q",
+    )
 
 
 def installation_for(part: Part) -> Installation:

@@ -37,7 +37,7 @@ class GidQuerySet(models.QuerySet[M]):
     def of(self, namespace_id: str, gid: int) -> Self:
         return self.filter(namespace_id=Opaque(namespace_id), gid=gid)
 
-    def of_gids(self, namespace_id: str, gids: Iterable[int]) -> Self:
+    def of_gids(self, namespace_id: str, gids: Iterable[int | str]) -> Self:
         return self.filter(namespace_id=Opaque(namespace_id), gid__in=gids)
 
 

@@ -14,7 +14,7 @@ before sending, the node's next connection gets the command, with the same opera
 from collections.abc import Collection
 from functools import partial
 
-from django.db.models import Count
+from django.db.models import Count, F, QuerySet
 
 from lifecycle_app.domain import transitions
 from lifecycle_app.domain.storage_nodes import Connected, with_connected
@@ -24,6 +24,7 @@ from lifecycle_app.node_protocol.messages import Command
 from lifecycle_app.states import COMMANDS, CommandAction, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import Opaque
 from tasks_app.databases.transactions import Tx, run_transaction
 
 _WAITING = LifecycleTask.objects.filter(delivery=Delivery.WAITING)
@@ -31,7 +32,7 @@ _WAITING = LifecycleTask.objects.filter(delivery=Delivery.WAITING)
 
 def assign_waiting(namespace_ids: Collection[str]) -> None:
     """Assigns each unassigned row to the connected node with the fewest unfinished rows."""
-    rows = _WAITING.filter(storage_node__isnull=True, namespace_id__in=namespace_ids)
+    rows = _waiting_in(namespace_ids).filter(storage_node__isnull=True)
     waiting = sorted(rows.order_by("task_id").values_list("namespace_id", "gid")[:DELIVERY_BATCH])
     gids_by_namespace: dict[str, list[int]] = {}
     for namespace_id, gid in waiting:
@@ -39,6 +40,11 @@ def assign_waiting(namespace_ids: Collection[str]) -> None:
     for namespace_id, gids in gids_by_namespace.items():
         run_transaction(partial(_assign, namespace_id=namespace_id, gids=gids))
         crash_points.point("lifecycle.deliver.assigned")
+
+
+def _waiting_in(namespace_ids: Collection[str]) -> QuerySet[LifecycleTask]:
+    """Selects these namespaces' rows that wait for delivery, without reading their other rows."""
+    return _WAITING.alias(opaque_namespace=Opaque(F("namespace_id"))).filter(opaque_namespace__in=namespace_ids)
 
 
 def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
@@ -77,9 +83,7 @@ def least_loaded(load: dict[str, int]) -> str:
 def with_work(connections: Collection[Connected]) -> list[Connected]:
     """Returns the connections that have commands to send, with one query however many connections are idle."""
     # Filter by namespace: listing a thousand idle connections would cost more than the query itself.
-    rows = _WAITING.filter(
-        storage_node__isnull=False, namespace_id__in={connected.namespace_id for connected in connections}
-    )
+    rows = _waiting_in({connected.namespace_id for connected in connections}).filter(storage_node__isnull=False)
     local_ids = {connected.connection_id for connected in connections}
     node_and_connection_ids = rows.values_list("storage_node_id", "sent_connection_id").distinct()
     # A command is unsent unless it was marked as sent on one of these connections.
@@ -93,7 +97,7 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
     A node with the legacy protocol is sent no operation id, so its reports have none either. The intent is therefore
     marked `legacy`, which lets such reports apply to it.
     """
-    rows = _WAITING.filter(storage_node_id=connected.storage_node_id)
+    rows = _WAITING.filter(storage_node_id=Opaque(connected.storage_node_id))
     unsent = rows.exclude(sent_connection_id=connected.connection_id)
     gids = list(unsent.order_by("task_id").values_list("gid", flat=True)[:DELIVERY_BATCH])
     if not gids:

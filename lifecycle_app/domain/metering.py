@@ -11,6 +11,7 @@ from lifecycle_app.models import LifecycleTask, OperationIntent, UsageEntry, Wee
 from lifecycle_app.states import NOT_CERTAIN
 from tasks_app import ids
 from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import Opaque
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.errors import QuotaExceeded
 from tasks_app.instants import to_datetime
@@ -59,7 +60,7 @@ def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
     week = weeks.filter(week=iso_week(tx.now_us)).first()
     if week is None:
         raise WeekRowMissing
-    intents = OperationIntent.objects.filter(namespace_id=namespace_id, task__requester=requester)
+    intents = OperationIntent.objects.filter(namespace_id=Opaque(namespace_id), task__requester=requester)
     used, reserved = week.quantity, intents.filter(state__in=NOT_CERTAIN).count() - 1
     if used + reserved >= limit:
         # If the sum alone has reached the limit, the caller must wait for next week. A reservation may be released

@@ -80,9 +80,9 @@ class Dialect(ABC):
     def force_unique_index(self, name: str) -> str:
         """Like `force_index`, for an index that may belong to a unique constraint."""
 
-    def opaque(self, value: str) -> str:
-        """Wraps the SQL of a value so that the planner does not look the value up in its statistics."""
-        return value
+    def opaque(self, expression: str) -> str:
+        """Wraps an expression so that the planner does not look it up in its statistics."""
+        return expression
 
     @abstractmethod
     def union_all(self, selects: Sequence[str]) -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
-from django.db.models import Model, QuerySet, Value
+from django.db.models import F, Func, Model, QuerySet, Value
 from django.db.models.sql.datastructures import BaseTable
 
 from tasks_app.databases.backend import backend_of
@@ -31,15 +31,21 @@ def with_ids(model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
     return using_index(model._default_manager.filter(pk__in=ids), PRIMARY)
 
 
-class Opaque(Value):
-    """A value for which the planner expects an average number of rows.
+class Opaque(Func):
+    """Hides a value or a column from PostgreSQL's planner. It changes nothing on the other engines.
 
-    PostgreSQL expects one row for a tenant that its statistics lack. It may then search for a key by reading all of the
-    tenant's rows, through any index that begins with the tenant. An opaque tenant makes such an index look costly.
+    The planner expects one row for a tenant that its statistics lack. It may then read all of the tenant's rows,
+    through any index that begins with the tenant. For an opaque value, it expects an average tenant instead. For an
+    opaque column, it uses no index.
     """
 
-    def as_sql(self, compiler: Any, connection: Any) -> Any:
-        sql, params = super().as_sql(compiler, connection)
+    template = "%(expressions)s"
+
+    def __init__(self, hidden: str | F) -> None:
+        super().__init__(Value(hidden) if isinstance(hidden, str) else hidden)
+
+    def as_sql(self, compiler: Any, connection: Any, *args: Any, **context: Any) -> Any:
+        sql, params = super().as_sql(compiler, connection, *args, **context)
         return backend_of(connection).dialect.opaque(sql), params
 
 

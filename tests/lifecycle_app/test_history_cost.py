@@ -93,10 +93,12 @@ def test_choosing_a_node_and_finding_absent_ones_skip_complete_downloads(site: S
 
 def test_the_life_of_a_download_does_not_read_the_others(site: Site, node, settings):
     settings.ORBIT = replace(settings.ORBIT, notify_all_changes=True)
+    site.limit(per_week=10)
 
     def live(gid: int) -> None:
         operation_id = site.submitted(gid).operation_id
         assert site.commands(node)
+        assert delivery.with_work([node]) == []
         site.report(node, progress(gid, operation_id, NodeStatus.COMPLETE))
         assert operations.get(site.namespace_id, gid).operation_id == operation_id
         operations.add_favorite(site.namespace_id, gid, "ana")

@@ -57,8 +57,8 @@ class PostgreSQLDialect(Dialect):
     def force_unique_index(self, name: str) -> str:
         return schema_indexes.hint(name)
 
-    def opaque(self, value: str) -> str:
-        return f"(SELECT {value})"  # The subquery runs after planning, and its result can still be an index key.
+    def opaque(self, expression: str) -> str:
+        return f"(SELECT {expression})"  # A subquery is evaluated after planning.
 
     def union_all(self, selects: Sequence[str]) -> str:
         return " UNION ALL ".join(f"({select})" for select in selects)

@@ -1,3 +1,3 @@
 """The version of the server and the SDK."""
 
-VERSION = "1.10.0"
+VERSION = "2.0.0"

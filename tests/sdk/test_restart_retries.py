@@ -79,8 +79,24 @@ def requests_of_a_failed_read(api):
     return len(api.seen)
 
 
+def test_a_request_is_retried_although_the_one_before_it_has_given_up(api):
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+    requests_of_a_failed_read(api)
+    api.always = lambda seen: success({"task": task_object()})
+    api.failure(503, "UNAVAILABLE")
+
+    with OrbitClient(api.url, "token", timeout=1) as client:
+        assert client.get_task(TASK).task_id == TASK
+
+
+@pytest.fixture
+def long_outage(monkeypatch):
+    """Make the retries of one `requests_of_a_failed_read` count as a long outage."""
+    monkeypatch.setattr(restarts, "LONG_OUTAGE_SECONDS", 0.9)
+
+
 @pytest.mark.parametrize("answer", [success({"task": task_object()}), failure(404, "NOT_FOUND")], ids=["200", "404"])
-def test_after_failed_retries_requests_fail_at_once_until_the_server_answers(api, client, answer):
+def test_in_a_long_outage_requests_fail_at_once_until_the_server_answers(api, client, answer, long_outage):
     api.always = lambda seen: failure(503, "UNAVAILABLE")
     assert requests_of_a_failed_read(api) > 1
 
@@ -93,7 +109,7 @@ def test_after_failed_retries_requests_fail_at_once_until_the_server_answers(api
     assert requests_of_a_failed_read(api) > 1
 
 
-def test_the_async_client_shares_an_outage_with_the_blocking_one(api):
+def test_the_async_client_shares_an_outage_with_the_blocking_one(api, long_outage):
     async def read():
         async with AsyncOrbitClient(api.url, "token", timeout=1) as client:
             return await client.get_task(TASK)
@@ -111,7 +127,7 @@ def test_the_async_client_shares_an_outage_with_the_blocking_one(api):
     assert requests_of_a_failed_read(api) > 1
 
 
-def test_a_task_retries_during_a_known_outage(api, monkeypatch):
+def test_a_task_retries_during_a_known_outage(api, monkeypatch, long_outage):
     api.always = lambda seen: failure(503, "UNAVAILABLE")
     requests_of_a_failed_read(api)
     monkeypatch.setattr(slot_waits, "is_in_task", lambda: True)
@@ -119,7 +135,7 @@ def test_a_task_retries_during_a_known_outage(api, monkeypatch):
     assert requests_of_a_failed_read(api) > 1
 
 
-def test_an_outage_that_no_request_has_seen_for_long_is_forgotten(api, monkeypatch):
+def test_an_outage_that_no_request_has_seen_for_long_is_forgotten(api, monkeypatch, long_outage):
     api.always = lambda seen: failure(503, "UNAVAILABLE")
     requests_of_a_failed_read(api)
     monotonic = time.monotonic

@@ -22,7 +22,8 @@ from orbit_sdk.errors import ApiError, OrbitError, Unavailable, UnverifiableResp
 
 RETRY_SECONDS = 5.0  # enough for a load balancer to notice that a server is stopping
 TASK_RETRY_SECONDS = 30.0  # enough for the only server to start again
-FORGET_SECONDS = 120.0  # If no request has failed for this long, the next failure belongs to a new outage.
+LONG_OUTAGE_SECONDS = 30.0  # An outage that has lasted this long is no restart.
+FORGET_SECONDS = 10.0  # If no request has failed for this long, the next failure belongs to a new outage.
 
 _SAFE_ACTIONS = (":cancel", ":cancel-tree", ":signal", ":dismiss", ":pause", ":resume", ":sync", ":set", ":delete")
 _BULK_ACTIONS = "/v1/tasks:"  # These are not safe: a repeat would not count the tasks that the first request changed.
@@ -43,9 +44,9 @@ _outages: dict[str, _Outage] = {}
 class RestartRetries:
     """Decides on the retries of one call.
 
-    Outside a task, the time for retries counts from the beginning of the outage, and not from the call's start.
-    Otherwise, every web request during a long outage would hang for `RETRY_SECONDS`, and soon all of a web server's
-    threads would be waiting.
+    Each call has its own time for retries. Outside a task, a call gets none once the outage has lasted for
+    `LONG_OUTAGE_SECONDS`. Otherwise, every web request would hang for `RETRY_SECONDS` until the outage ends, and all of
+    a web server's threads would be waiting.
     """
 
     def __init__(self, call: Call[Any], url: str, timeout: float, was_closed: Callable[[], bool]) -> None:
@@ -95,11 +96,12 @@ class RestartRetries:
         return outage
 
     def _seconds_for_retries(self, outage: _Outage) -> float:
-        """Return the seconds left for retries, counted from the call's start in a task, and else from the outage's."""
+        """Return the seconds that are left for this call's retries."""
         if slot_waits.is_in_task():
             return min(self._timeout, TASK_RETRY_SECONDS) - self._seconds_spent()
-        spent = max(self._seconds_spent(), outage.seen_at - outage.began_at)
-        return min(self._timeout, RETRY_SECONDS) - spent
+        if outage.seen_at - outage.began_at >= LONG_OUTAGE_SECONDS:
+            return 0.0
+        return min(self._timeout, RETRY_SECONDS) - self._seconds_spent()
 
     def _seconds_spent(self) -> float:
         """The call's duration so far, without the time for which a long poll has asked the server to wait."""

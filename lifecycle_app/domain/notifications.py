@@ -4,8 +4,8 @@
 request. The event feed reads every notification. One that is also meant for the webhook has a `next_attempt_at`.
 
 A periodic loop calls `send_due`, which posts those notifications and retries with a backoff. A delivery clears
-`next_attempt_at`. With the setting `notify_all_changes`, the notifications of one download are posted strictly in
-order: each waits until its predecessor is delivered.
+`next_attempt_at`. The notifications of one download are posted strictly in order: each waits until its predecessor is
+delivered.
 
 A download is identified by an integer, its *gid*, and its record is an *intent*. A notification's id is the same in
 every attempt, and is higher than the ids of the gid's earlier notifications.
@@ -31,20 +31,8 @@ _SENDING_MS = 4 * limits.NOTIFY_TIMEOUT_MS
 _ANSWER_BYTES_MAX = 4096
 
 
-def add(
-    tx: Tx,
-    changes: Sequence[tuple[OperationIntent, str]],
-    *,
-    is_release: bool = False,
-    unchanged_gids: Set[int] = frozenset(),
-) -> None:
+def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]], *, unchanged_gids: Set[int] = frozenset()) -> None:
     """Stores a notification for each change of status, in order. The intents belong to one namespace.
-
-    A status is *announced* once a notification exists with that status and the intent's operation id. By default, the
-    webhook gets a status only when it is first announced. With the setting `notify_all_changes`, it gets every change.
-
-    `is_release` says that the download is being removed because it was never submitted. The webhook gets such a change
-    only with `notify_all_changes`.
 
     `unchanged_gids` are the gids whose changes cancel out. For example, a storage node reports COMPRESSING and then
     COMPLETE for a download that is COMPLETE already. If both statuses were announced before, the report is a repeat,
@@ -55,14 +43,12 @@ def add(
     announced, newest_ids = _history([intent for intent, _status in changes])
     gids_with_news = {intent.gid for intent, status in changes if (intent.operation_id, status) not in announced}
     now = to_datetime(tx.now_us)
+    is_posted = settings.ORBIT.notify_url is not None
     to_store = []
     for intent, status in changes:
         is_repeated_report = intent.gid in unchanged_gids and intent.gid not in gids_with_news
         if is_repeated_report:
             continue
-        is_first = not is_release and (intent.operation_id, status) not in announced
-        is_posted = settings.ORBIT.notify_url is not None and (is_first or settings.ORBIT.notify_all_changes)
-        announced.add((intent.operation_id, status))
         newest_ids[intent.gid] = _id_after(newest_ids.get(intent.gid), tx.now_us)
         notification = Notification(
             notification_id=newest_ids[intent.gid],
@@ -126,8 +112,7 @@ def take_due() -> list[Notification]:
     def run(tx: Tx) -> list[Notification]:
         rows = Notification.objects.filter(next_attempt_at__lte=tx.now_us).order_by("next_attempt_at")
         batch = list(rows.select_for_update(skip_locked=True)[: limits.NOTIFY_BATCH])
-        if settings.ORBIT.notify_all_changes:
-            batch = _postpone_successors(tx, batch)
+        batch = _postpone_successors(tx, batch)
         Notification.objects.filter(pk__in=[row.pk for row in batch]).update(
             attempts=F("attempts") + 1, next_attempt_at=tx.now_us + _SENDING_MS * US_PER_MS
         )
@@ -147,7 +132,7 @@ def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
         first_ids.setdefault((namespace_id, gid), notification_id)
     successors = {row.pk for row in due if row.pk != first_ids[row.namespace_id, row.gid]}
     # `_record_delivery` makes a successor due as soon as its predecessor is delivered. This time is the fallback for a
-    # predecessor that is delivered by a server with `notify_all_changes` off, which skips that step.
+    # predecessor whose delivery is recorded while this transaction is open.
     later = tx.now_us + limits.NOTIFY_BACKOFF_MS_MAX * US_PER_MS
     postponed_count = Notification.objects.filter(pk__in=successors).update(next_attempt_at=later)
     if postponed_count:
@@ -188,10 +173,9 @@ def _record_delivery(tx: Tx, sent: Notification) -> None:
     Notification.objects.filter(pk=sent.pk, delivered_at__isnull=True).update(
         delivered_at=tx.now_us, next_attempt_at=None
     )
-    if settings.ORBIT.notify_all_changes:
-        undelivered = of_gids(sent.namespace_id, [sent.gid]).filter(next_attempt_at__isnull=False)
-        if successor_id := min(undelivered.values_list("pk", flat=True), default=None):
-            Notification.objects.filter(pk=successor_id, attempts=0).update(next_attempt_at=tx.now_us)
+    undelivered = of_gids(sent.namespace_id, [sent.gid]).filter(next_attempt_at__isnull=False)
+    if successor_id := min(undelivered.values_list("pk", flat=True), default=None):
+        Notification.objects.filter(pk=successor_id, attempts=0).update(next_attempt_at=tx.now_us)
 
 
 def backoff_ms(attempts: int) -> int:

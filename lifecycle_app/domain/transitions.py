@@ -158,7 +158,7 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     # Announce the release only if subscribers know the generation. RESERVED and SUBMITTING notify nobody.
     is_announced = intent.state == IntentState.UNKNOWN
     if is_announced:
-        notifications.add(tx, [(intent, RELEASED)], is_release=True)
+        notifications.add(tx, [(intent, RELEASED)])
     if intent.tombstone is None:
         deleted_count, _by_model = _as_read(intent).delete()
         _require_matched(deleted_count)
@@ -166,7 +166,7 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
         previous = json.loads(intent.tombstone)
         update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **previous)
         if is_announced:  # `intent` is the previous generation again, so announce its state as well.
-            notifications.add(tx, [(intent, IntentState.DELETED)], is_release=True)
+            notifications.add(tx, [(intent, IntentState.DELETED)])
 
 
 def mark_deleted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:

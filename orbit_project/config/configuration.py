@@ -193,13 +193,6 @@ class Configuration:
         None,
         "Lifecycle app only. Orbit sends a POST request to this URL when the status of a download changes",
     )
-    # A *gid* is the number of a download. A *release* is the removal of a download that was never submitted. Without
-    # this setting, the URL gets no releases, and gets each status of a download only once.
-    notify_all_changes: bool = _setting(
-        values.BOOLEAN,
-        "0",
-        "Lifecycle app only. ORBIT_NOTIFY_URL also receives releases and statuses that recur, in order for each gid",
-    )
     webhook_networks: tuple[Network, ...] = _setting(
         values.NETWORK_LIST, None, "Private networks that task webhooks may call. Public addresses are always allowed"
     )

@@ -274,16 +274,12 @@ def finish(play: Play, gid: int) -> None:
 
 
 def assert_notified_after_all(world: World, webhook: Receiver) -> None:
-    """The first notification of each status reaches the receiver, under one id, however often it was sent."""
+    """Every notification reaches the receiver, under one id, however often it was sent."""
 
     def received() -> set[tuple[str, str, str]]:
         return {(body["id"], body["operation_id"], body["status"]) for body in webhook.bodies}
 
-    firsts = (
-        "SELECT MIN(notification_id), operation_id, status FROM orbit_notification"
-        " WHERE status <> 'RELEASED' GROUP BY operation_id, status"
-    )
-    expected = set(world.outside.rows(firsts))
+    expected = set(world.outside.rows("SELECT notification_id, operation_id, status FROM orbit_notification"))
     # One that a killed node had taken waits 20 s for its sender.
     world.outside.rows("UPDATE orbit_notification SET next_attempt_at = 0 WHERE next_attempt_at IS NOT NULL")
     eventually(lambda: received() == expected, describe=lambda: expected ^ received())

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
-from dataclasses import replace
 
 import pytest
 
@@ -91,8 +90,7 @@ def test_choosing_a_node_and_finding_absent_ones_skip_complete_downloads(site: S
     assert_not_more(work_of(find_absent), finding)
 
 
-def test_the_life_of_a_download_does_not_read_the_others(site: Site, node, settings):
-    settings.ORBIT = replace(settings.ORBIT, notify_all_changes=True)
+def test_the_life_of_a_download_does_not_read_the_others(site: Site, node):
     site.limit(per_week=10)
 
     def live(gid: int) -> None:

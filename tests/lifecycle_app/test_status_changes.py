@@ -118,11 +118,6 @@ def receiver(site, settings):
         yield receiver
 
 
-@pytest.fixture
-def all_changes(receiver, settings):
-    settings.ORBIT = dataclasses.replace(settings.ORBIT, notify_all_changes=True)
-
-
 def subscribed(site: Site) -> list[tuple[str, str]]:
     entries, _ = status_feed.read_feed(site.tenant.principal, after=0, limit=1000)
     return [(entry.operation_id, entry.status) for entry in entries]
@@ -157,15 +152,13 @@ def walk(site: Site):
 
 
 @pytest.mark.smoke
-def test_subscribers_know_the_status_after_every_step_and_the_url_hears_each_status_once(site, receiver):
+def test_subscribers_and_the_url_know_the_status_after_every_step(site, receiver):
     for download, step in walk(site):
         assert applied(subscribed(site)) == download.truth(), step
-
-    first_times = dict.fromkeys(message for message in subscribed(site) if message[1] != "RELEASED")
-    assert sorted(posted(receiver)) == sorted(first_times)
+        assert applied(posted(receiver)) == download.truth(), step
 
 
-def test_a_url_that_asks_for_all_changes_gets_what_subscribers_get(site, receiver, all_changes):
+def test_the_url_gets_what_subscribers_get(site, receiver):
     download = Download(site)
     for step in "lose_answer release accept complete reassign complete delete fail_deletion delete".split():
         getattr(download, step)()
@@ -177,7 +170,7 @@ def test_a_url_that_asks_for_all_changes_gets_what_subscribers_get(site, receive
     ]
 
 
-def test_a_change_waits_until_the_url_has_accepted_the_earlier_ones_of_its_gid(site, receiver, all_changes):
+def test_a_change_waits_until_the_url_has_accepted_the_earlier_ones_of_its_gid(site, receiver):
     receiver.answers = [500]
     site.submitted(GID)
     site.delete(GID)
@@ -192,13 +185,13 @@ def test_a_change_waits_until_the_url_has_accepted_the_earlier_ones_of_its_gid(s
     assert (GID + 1, "SUBMITTED") in accepted
 
 
-def test_a_release_does_not_post_a_deletion_again_whose_notification_was_pruned(site, receiver):
+def test_a_release_over_a_deleted_download_ends_with_that_deletion(site, receiver):
     site.deleted(GID)
     Notification.objects.all().delete()
     site.unknown(GID)
     site.reconcile(GID, Decision.NOT_SUBMITTED)
 
-    assert [status for _, status in posted(receiver)] == ["SUBMIT_UNKNOWN"]
+    assert [status for _, status in posted(receiver)] == ["SUBMIT_UNKNOWN", "RELEASED", "DELETED"]
 
 
 def test_a_change_follows_one_that_committed_first_with_a_later_time(site):

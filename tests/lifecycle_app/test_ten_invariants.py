@@ -14,7 +14,7 @@ from django.db import DatabaseError
 
 from lifecycle_app.domain import creation, metering, notifications, operations, recovery, storage_nodes
 from lifecycle_app.domain.ownership import Owner
-from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
+from lifecycle_app.models import Delivery, Favorite, LifecycleTask, Notification, OperationIntent
 from lifecycle_app.states import COMMANDS, AckResult, CommandAction, Decision, IntentState, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.databases.transactions import run_transaction
@@ -375,7 +375,7 @@ class TestNotificationsAfterTheCommit:
         assert site.notified(GID) == told
         assert [due.status for due in notifications.take_due()] == ["SUBMITTED"]
 
-    def test_the_life_of_a_gid_is_reported_once_per_status(self, site: Site, settings):
+    def test_the_life_of_a_gid_is_reported_change_by_change(self, site: Site, settings):
         settings.ORBIT = replace(settings.ORBIT, notify_url="http://127.0.0.1/unused")
         operation_id, node = site.delivered(GID)
         for revision, status in ((1, 1), (2, 4), (3, 1), (4, 4)):
@@ -384,8 +384,10 @@ class TestNotificationsAfterTheCommit:
         site.report(node, failure(GID, delete_id))
         site.delete(GID)
         site.report(node, confirm(GID, delete_id))
-        assert [due.status for due in sorted(notifications.take_due(), key=lambda due: due.pk)] == [
-            "SUBMITTED", "DOWNLOADING", "COMPLETE", "DELETE_PENDING", "DELETE_FAILED", "DELETED",
+        to_send = Notification.objects.filter(next_attempt_at__isnull=False).order_by("pk")
+        assert [notification.status for notification in to_send] == [
+            "SUBMITTED", "DOWNLOADING", "COMPLETE", "DOWNLOADING", "COMPLETE",
+            "DELETE_PENDING", "DELETE_FAILED", "DELETE_PENDING", "DELETED",
         ]  # fmt: skip
 
 

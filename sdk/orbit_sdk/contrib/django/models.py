@@ -225,6 +225,9 @@ class CompletionRecord(models.Model):
     handler: Text = models.CharField(max_length=128, help_text="of the task")
     result: OptionalText = models.TextField(null=True, help_text="as JSON; NULL if the work is not committed")
     attempt_id: OptionalText = models.CharField(max_length=32, null=True, help_text="the attempt that committed")
+    children: OptionalText = models.TextField(
+        null=True, help_text="what the work has published, as JSON, until Orbit has accepted it"
+    )
     fences: models.Field[dict[str, int], dict[str, int]] = models.JSONField(
         default=dict, help_text="by task ID, the highest fencing token that must not commit"
     )

@@ -6,7 +6,6 @@ something else: it serves the storage nodes of `lifecycle_app`.
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from functools import cache
 from typing import Any
 
 from django.conf import settings
@@ -44,7 +43,6 @@ from tasks_app.domain.tasks.claims import index_bookmarks
 from tasks_app.domain.tenants.credentials import application_of
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop, stop_all
-from tasks_app.shared.kept_sources import keep_sources
 from workers_app.consumers import WorkerConsumer
 from workers_app.hint_relay import HintRelay
 from workers_app.hub import WorkersHub
@@ -95,7 +93,6 @@ def parse_roles(text: str) -> tuple[str, ...]:
 
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     """Builds the server that `settings.ORBIT` describes, with the parts and WebSocket paths of `roles`."""
-    _keep_own_sources()
     configuration = settings.ORBIT
     # The throttle records in `load` whether the server is overloaded, and the other components read it.
     load = Load()
@@ -184,13 +181,3 @@ def _route_by_path(consumers: Mapping[str, AsgiApplication]) -> AsgiApplication:
             await send({"type": "websocket.close", "code": CLOSE_NOT_FOUND})
 
     return websocket_application
-
-
-@cache
-def _keep_own_sources() -> None:
-    """Makes later imports use the release with which this process started.
-
-    Django imports parts of the admin site on first use, which can be after an upgrade has replaced their files.
-    """
-    for package in ("orbit_project", "tasks_app", "workers_app", "lifecycle_app"):
-        keep_sources(package)

@@ -62,7 +62,6 @@ from orbit_sdk.models.tasks import (
     Waiting,
 )
 from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
-from orbit_sdk.shared.kept_sources import keep_sources as _keep_sources
 from orbit_sdk.states import (
     BatchStatus,
     Decision,
@@ -92,10 +91,6 @@ from orbit_sdk.worker import (
     WorkerRefused,
     WorkerStuck,
 )
-
-# Some modules are imported late. This makes them come from the current release, even if an upgrade has replaced their
-# files by then.
-_keep_sources(__name__)
 
 __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version__", "chain", "chord", "group"]
 

@@ -17,7 +17,6 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from orbit_sdk import stand_ins  # noqa: F401 (lets a running 1.8.0 process import this module after an upgrade)
 from orbit_sdk.app import App
 from orbit_sdk.app.schedules import app_schedules
 from orbit_sdk.app.settled import SettledAppTasks

@@ -52,8 +52,7 @@ def _new_frames(orbit: OrbitClient, subscription: "Subscription", depths: dict[s
     `depths` has the backlog that was last yielded for each queue ID, and is updated here.
     """
     page = orbit.events(after=subscription.cursor)
-    # After an upgrade, a running 1.9.0 process can import this module, and its Subscription has no `events`.
-    if getattr(subscription, "events", True):
+    if subscription.events:
         for event in page.items:
             yield _frame("task.event", **event.raw)
     for queue_id in subscription.queue_ids:

@@ -336,15 +336,6 @@ def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> Prepar
     return PreparedCall(partial(_load_in_child, load, needs_django))
 
 
-def _run_in_child(load: Callable[[], HandlerFunction], needs_django: bool, ctx: Context, payload: Any) -> Any:
-    """Load and run a handler in a child process.
-
-    Nothing in this release calls it. But after an upgrade in place, a worker of an earlier release starts children of
-    this release, and the handlers that it pickles for them name this function.
-    """
-    return _load_in_child(load, needs_django)(ctx, payload)
-
-
 def _load_in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> HandlerFunction:
     try:
         if needs_django and not _is_django_set_up():

@@ -176,8 +176,7 @@ class Report:
     wait: str | None = None
     retry_requested: bool = False  # The handler raised Retry, or an exception that its `retry_on` lists.
     is_postponed: bool = False  # See `Suspended.is_postponed`.
-    # These two describe a Snooze. After an upgrade in place, an old worker can get a report from a new child process.
-    # If the worker predates these fields, it sends the report without them. Orbit refuses that, and the task fails.
+    # These two describe a Snooze.
     snooze_ms: int | None = None
     hold: str | None = None
 

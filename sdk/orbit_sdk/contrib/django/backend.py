@@ -42,7 +42,6 @@ from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
-from orbit_sdk import stand_ins  # noqa: F401 (lets a process that still runs 1.8.0 import the upgraded files)
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import backend_checks, bulk, compat, enqueueing

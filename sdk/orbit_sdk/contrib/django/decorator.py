@@ -3,7 +3,6 @@
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from orbit_sdk import stand_ins  # noqa: F401 (lets a process that still runs 1.8.0 import the upgraded files)
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask

@@ -16,7 +16,7 @@ _VARIABLE = "_ORBIT_CHILD_LOGGING"
 
 
 def repeat_in_children(set_up: Callable[..., None], **arguments: str | int | None) -> None:
-    """Make each child call `set_up`. Later releases must keep its name and parameters, for an upgrade in place."""
+    """Make each child call `set_up`."""
     os.environ[_VARIABLE] = json.dumps([os.getpid(), f"{set_up.__module__}:{set_up.__name__}", arguments])
 
 

@@ -56,7 +56,7 @@ EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buf
 
 
 @dataclass(frozen=True)
-class _Job:
+class Job:
     """A message that asks a child to run one attempt."""
 
     handler: Handler
@@ -66,7 +66,7 @@ class _Job:
     lease_ends_at: float
     with_traceback: bool
     credentials: Credentials
-    # Whether the child may send an `_Outcome`. A worker of an older release cannot read one, and does not set this.
+    # Whether the child may send an `Outcome`. A worker of an older release cannot read one, and does not set this.
     wants_outcome: bool = False
     # A lost lease does not kill the child. This is not part of the pickled `handler`, whose form must stay the same so
     # that a child of another release can load it.
@@ -74,7 +74,7 @@ class _Job:
 
 
 @dataclass(frozen=True)
-class _Outcome:
+class Outcome:
     """A message that announces the report before the observers run. The report follows when the child is free."""
 
     report: Report | None
@@ -131,7 +131,7 @@ def is_spawned_child() -> bool:
     return is_importing_main_module()
 
 
-def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> bool:
+def serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> bool:
     """Run jobs until the worker asks this child to exit.
 
     Return True if that is because the worker stops, and False if the child has reached a limit and is being replaced.
@@ -162,13 +162,6 @@ def _separate_from_worker(pipe: Connection) -> None:
         sys.stdout.reconfigure(line_buffering=True)  # A child that has to be killed cannot flush its output.
 
 
-# Pickles contain the names with an underscore. Those must stay, because after an upgrade in place a worker and its
-# spawned children are of different releases. Other modules use these aliases.
-Job = _Job
-Outcome = _Outcome
-serve = _serve
-
-
 def _exit_with_descendants() -> NoReturn:
     """Kill this process and its process group at once."""
     if sys.platform != "win32":
@@ -187,8 +180,8 @@ class _JobRunner:
         self._credentials = credentials
         self._publisher = ChildPublisher(credentials)
         # Not a SimpleQueue, whose timed `get` waits forever if a signal's handler returns after the deadline.
-        self._jobs: queue.Queue[tuple[_Job, Context] | None] = queue.Queue()
-        self._running: _Job | None = None
+        self._jobs: queue.Queue[tuple[Job, Context] | None] = queue.Queue()
+        self._running: Job | None = None
         self._lock = threading.Lock()  # for sending, and for the end of the running job
         self._unsent_progress: Progress | None = None
         self._next_progress_at = 0.0  # 0.0 while no thread runs `_send_progress_regularly`
@@ -217,7 +210,7 @@ class _JobRunner:
                     self._pipe.send(Spent())
                 self._pipe.send(report)
 
-    def _next_job(self) -> tuple[_Job, Context] | None:
+    def _next_job(self) -> tuple[Job, Context] | None:
         """Wait for a job, or for None if the child must exit. Call `on_idle` once if the wait is long."""
         if self._routine.on_idle is not None:
             with suppress(queue.Empty):
@@ -234,19 +227,19 @@ class _JobRunner:
         max_kib = self._routine.max_memory_kib
         return bool(max_kib and resident_kib() > max_kib)
 
-    def _send_outcome(self, job: _Job, outcome: KnownOutcome, has_receivers: bool) -> None:
+    def _send_outcome(self, job: Job, outcome: KnownOutcome, has_receivers: bool) -> None:
         if job.wants_outcome:
             with self._lock:
                 self._flush_progress()
-                self._pipe.send(_Outcome(outcome(), has_receivers))
+                self._pipe.send(Outcome(outcome(), has_receivers))
 
-    def _send(self, job: _Job | None, message: object) -> None:
+    def _send(self, job: Job | None, message: object) -> None:
         """Send a message if `job` is still the running one. With None, send it only if no job runs."""
         with self._lock:
             if job is self._running:  # a thread that outlives its handler must not write to the next attempt
                 self._pipe.send(message)
 
-    def _report_progress(self, job: _Job, progress: Progress) -> None:
+    def _report_progress(self, job: Job, progress: Progress) -> None:
         """Send the job's progress, or leave it to a thread if the last was sent within PROGRESS_SECONDS."""
         with self._lock:
             if job is self._running:
@@ -277,7 +270,7 @@ class _JobRunner:
     def _listen(self) -> None:
         """Handle the worker's messages, and watch the running job's lease between them.
 
-        A message is None (exit), a `_Job`, or a tuple with the running job's new status.
+        A message is None (exit), a `Job`, or a tuple with the running job's new status.
         """
         context: Context | None = None
         lease_ends_at = math.inf
@@ -297,7 +290,7 @@ class _JobRunner:
                 self._jobs.put(None)
                 time.sleep(EXIT_SECONDS)  # A thread that a handler left behind can prevent the exit.
                 _exit_with_descendants()
-            if isinstance(message, _Job):
+            if isinstance(message, Job):
                 self._use_credentials(message.credentials)
                 context = self._start(message)
                 lease_ends_at = message.lease_ends_at
@@ -313,7 +306,7 @@ class _JobRunner:
             self._credentials = credentials
             self._publisher.use(credentials)
 
-    def _start(self, job: _Job) -> Context:
+    def _start(self, job: Job) -> Context:
         """Hand the job to the main thread, and return its context."""
         context = Context(
             attempt_id=job.attempt_id,

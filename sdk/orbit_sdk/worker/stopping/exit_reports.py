@@ -32,8 +32,6 @@ from orbit_sdk.worker.running.system.orphans import reaper_arguments
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.leftovers import EXIT_SECONDS, flush_stdout
 
-# If the package is upgraded while this process runs, these files are those of a later release. So every release must
-# keep their paths, and the format of their instructions.
 _REPORTER = Path(__file__).with_name("exit_reporter.py")
 _WAITER = Path(__file__).with_name("exit_waiter.py")
 

@@ -7,9 +7,6 @@ appear in `inspect().active()`, and the log names a task whose hooks overrun its
 `review` runs in the worker's process, but hooks usually run in a child. The child therefore sends the worker a copy of
 its `_Watch` as the attempt's *overseer*: an object that the worker calls several times a second until the attempt ends.
 Those calls keep the copy on the worker's list.
-
-The copy is pickled. So if the SDK's files are upgraded under a running worker, that older worker imports this module to
-read the `_Watch` of a newly spawned child.
 """
 
 import logging

@@ -11,7 +11,6 @@ from typing import Any, Self, TypedDict, TypeVar, Unpack, cast
 
 from asgiref.sync import sync_to_async
 
-from orbit_sdk import stand_ins  # noqa: F401 (lets a process that still runs 1.8.0 import the upgraded files)
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError, TaskResult, TaskResultStatus

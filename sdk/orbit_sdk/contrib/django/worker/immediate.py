@@ -10,12 +10,11 @@ sends it.
 
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
-from orbit_sdk import stand_ins  # noqa: F401 (lets a process that still runs 1.8.0 import the upgraded files)
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import compat, signals
@@ -151,11 +150,7 @@ def _run_in_memory(
     """Submit the task to a new in-memory Orbit, and run it as far as it can go. This updates `result`."""
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
-    submission = SubmitTask(task.queue_name, task.module_path, payload)
-    # A process that was started before an upgrade may have imported the SubmitTask of 1.8.0, which has no `tags`. So
-    # the field is set only when needed.
-    if tags:
-        submission = replace(submission, tags=tags)
+    submission = SubmitTask(task.queue_name, task.module_path, payload, tags=tags)
     acceptance = orbit.submit_task(result.id, submission)
     result.metadata.update(task_id=acceptance.task_id)
     result.attach(orbit)

@@ -1,1 +1,0 @@
-"""A project whose deploy upgrades Orbit and begins to use tags, sequences and `on_failure`."""

@@ -1,1 +1,0 @@
-"""Runs the Python examples of a release's README and guides, and checks what their pages promise."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from bench.compare import servers
 from bench.compare.databases import PostgreSQL
 from bench.compare.processes import Program, cpu_seconds, running
-from tests.releases.archive import RECORDED, unpack
+from tests.releases.archive import RELEASES, unpack
 from tools.environment import clean_environ
 from tools.steps import ROOT
 
@@ -26,7 +26,7 @@ ROUNDS, TASKS = 30, 100
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("release", choices=sorted(path.stem for path in RECORDED.glob("*.txt")))
+    parser.add_argument("release", choices=RELEASES)
     release = parser.parse_args().release
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="orbit-release-cost-")))

@@ -1,7 +1,7 @@
 """The recorded releases. To add one: `python -m tests.releases.archive COMMIT`.
 
-Each has two files in `recorded/`: its source code with its guides and their checks, and its public interface. They are
-committed because shallow clones and source archives have no git history.
+`recorded/` has each release's source code, which writes the data for the upgrade tests, and the public interface of the
+latest release. They are committed because shallow clones and source archives have no git history.
 """
 
 import argparse
@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 RECORDED = HERE / "recorded"
+INTERFACE = RECORDED / "interface.txt"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in RECORDED.glob("*.tar.xz"))
 CODE = ("manage.py", "orbit_project", "tasks_app", "workers_app", "lifecycle_app", "sdk/orbit_sdk")
 MANUAL = ("README.md", "docs/guides", "docs/without-django", "tests/guides/project")
@@ -32,7 +33,7 @@ def record(commit: str) -> None:
         _extract(_git("archive", name), Path(folder))
         surface = surface_of(Path(folder))
     RECORDED.mkdir(exist_ok=True)
-    (RECORDED / f"{name}.txt").write_text(surface)
+    INTERFACE.write_text(surface)
     code = _git("archive", name, *CODE, *MANUAL, *LEFT_OUT)
     (RECORDED / f"{name}.tar.xz").write_bytes(lzma.compress(code, preset=9 | lzma.PRESET_EXTREME))
 

@@ -1,5 +1,6 @@
 """Compares two outputs of `surface.py`."""
 
+import re
 from collections.abc import Iterator
 
 
@@ -22,6 +23,13 @@ def breaks(released: str, current: str) -> Iterator[str]:
             # An old caller never sends a new optional object, so that object may have required fields.
             if fact.startswith("!") and (not parent or parent in before):
                 yield f"{name}: {fact[1:]} is now required"
+
+
+def subject_of(found: str) -> str:
+    """The name by which the changelog must mention a break."""
+    place, _, change = found.partition(": ")
+    changed = re.sub(r"^the default of | ?(removed|is now required|changed from .*)$", "", change)
+    return re.findall(r"[\w-]+", changed or place)[-1]
 
 
 def _changed_defaults(before: set[str], now: set[str]) -> Iterator[str]:

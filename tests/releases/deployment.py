@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -14,7 +13,7 @@ import pytest
 from packaging.version import Version
 
 from orbit_project.config.database_urls import parse_database_url
-from tests.releases.archive import CODE, HERE, RECORDED, RELEASES, ROOT, latest, schema_digest, unpack, version_of
+from tests.releases.archive import HERE, RELEASES, ROOT, latest, schema_digest, unpack, version_of
 from tests.support import engine
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.ports import free_port
@@ -22,6 +21,7 @@ from tests.support.server import ServerProcess, manage, orbit_environ
 
 SECONDS_MAX = 240.0
 WITHOUT_POSTGRESQL = ("ec88f9b", "5c42f5a", "8bdc928")
+WITHOUT_STEPS = "ec88f9b"
 not_on_postgresql = pytest.mark.skipif(
     engine.chosen_engine() == engine.POSTGRESQL, reason="this release's server does not support PostgreSQL"
 )
@@ -40,7 +40,6 @@ def cases_since(version: str) -> list[object]:
     return [_case(release) for release in releases_since(version)]
 
 
-EACH_RELEASE = [_case(release) for release in RELEASES]
 RELEASED_SERVERS = [
     _case(release, not_on_postgresql) if release in WITHOUT_POSTGRESQL else _case(release) for release in RELEASES
 ]
@@ -48,37 +47,12 @@ RELEASED_SERVERS = [
 
 def features(release: str) -> list[str]:
     """The arguments that switch on the parts of a program that not every release can run."""
-    return ["steps"] if "call Context.step:" in (RECORDED / f"{release}.txt").read_text() else []
+    return [] if release == WITHOUT_STEPS else ["steps"]
 
 
 def checkout_of(release: str) -> Path:
     """The release's source. The tests of a run share it, so that Python compiles it once."""
     return once_in_this_run(f"release-source-{release}", lambda: unpack(release, engine.directory() / release))
-
-
-class Installation:
-    """A copy of a checkout's packages in `folder`, which `upgrade()` replaces with the current ones in `next`."""
-
-    def __init__(self, checkout: Path, parent: Path) -> None:
-        self.folder = _copy_code(checkout, parent / "installed")
-        (self.folder / "templates").symlink_to(ROOT / "templates")  # Recorded releases have none.
-        self.next = _copy_code(ROOT, parent / "next")
-
-    def upgrade(self) -> None:
-        """Replaces the packages in place under the running processes, as pip does."""
-        previous = self.folder.with_name("previous")
-        (previous / "sdk").mkdir(parents=True)
-        for name in CODE:
-            (self.folder / name).rename(previous / name)
-            (self.next / name).rename(self.folder / name)
-
-
-def _copy_code(checkout: Path, folder: Path) -> Path:
-    folder.mkdir()
-    for name in CODE:
-        copy = shutil.copytree if (checkout / name).is_dir() else shutil.copy
-        copy(checkout / name, folder / name)
-    return folder
 
 
 class Programs:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.deployment import Installation, cases_since, checkout_of, install_server
+from tests.releases.archive import ROOT
+from tests.releases.deployment import LATEST, checkout_of, install_server
 from tests.releases.rehearsal.audit import broken_promises
 from tests.releases.rehearsal.balancer import LoadBalancer
 from tests.releases.rehearsal.customers import request
@@ -24,19 +25,17 @@ pytestmark = [
     pytest.mark.database,
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.parametrize("release", cases_since("1.8.0")),
 ]
 
 
 @pytest.mark.postgresql_only("the manual's setup for NODE")
-def test_a_deploy_under_node_harms_nothing(release: str, tmp_path: Path) -> None:
+def test_a_deploy_under_node_harms_nothing(tmp_path: Path) -> None:
     _backup, _install, migrate_orbit, migrate, _instances, _webs = upgrade_steps("production/upgrades.md")
-    installation = Installation(checkout_of(release), tmp_path)
     options = {"NODE": {"BIND": f"127.0.0.1:{free_port()}"}}
-    with private_database("store") as url, Site(installation, "orbit", options, [url]) as site:
-        site.open(release)
+    with private_database("store") as url, Site(tmp_path, "orbit", options, [url]) as site:
+        site.open()
 
-        installation.upgrade()
+        site.install()
         site.manage(*arguments_in(migrate_orbit))
         site.manage(*arguments_in(migrate))
         site.restart_web(0)
@@ -47,30 +46,30 @@ def test_a_deploy_under_node_harms_nothing(release: str, tmp_path: Path) -> None
 
 
 @pytest.mark.mariadb_only("the manual's setup for separate servers")
-def test_a_deploy_with_separate_servers_harms_nothing(release: str, tmp_path: Path) -> None:
+def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
     _migrate, _replace_servers, _upgrade_project = upgrade_steps("server/operations.md")
-    installation = Installation(checkout_of(release), tmp_path)
     credentials = tmp_path / "credentials.json"
     with ExitStack() as stack:
         project_url = stack.enter_context(private_database("store"))
         orbit_url = stack.enter_context(private_database("release"))
-        install_server(release, orbit_url, credentials)
+        install_server(LATEST, orbit_url, credentials)
         servers = [ServerProcess(orbit_url, arguments=("--drain-timeout=3",)) for _ in range(2)]
         for server in servers:
-            server.checkout = installation.folder
+            server.checkout = checkout_of(LATEST)
             stack.enter_context(server)
         balancer = stack.enter_context(LoadBalancer([server.port for server in servers]))
         options = {"URL": balancer.url, "CREDENTIALS_FILE": str(credentials)}
-        site = stack.enter_context(Site(installation, "orbit_tasks_worker", options, [project_url, orbit_url]))
-        site.open(release)
+        site = stack.enter_context(Site(tmp_path, "orbit_tasks_worker", options, [project_url, orbit_url]))
+        site.open()
         environ = orbit_environ(orbit_url, DJANGO_SETTINGS_MODULE="orbit_project.settings")
 
-        installation.upgrade()
+        site.install()
         site.run("-m", "orbit_project.command", "migrate", **environ)
         for server in servers:
             with balancer.without(server.port):
                 site.wait_for_orders()
                 assert server.stop() == 0
+                server.checkout = ROOT
                 server.start()
         site.manage("migrate")
         site.restart_web(0)

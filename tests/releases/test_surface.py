@@ -1,4 +1,4 @@
-"""The names, flags, settings, routes, messages and metrics of each release still exist, with their defaults."""
+"""The names, flags, settings and defaults of the latest release still exist, or the changelog names them."""
 
 import re
 import shutil
@@ -8,46 +8,40 @@ import pytest
 
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_sdk import Config, NotFound, QueueConfig, StartRate
-from tests.releases.archive import CODE, RECORDED, RELEASES, ROOT, latest, surface_of
-from tests.releases.breaks import breaks
+from tests.releases.archive import CODE, INTERFACE, ROOT, surface_of
+from tests.releases.breaks import breaks, subject_of
 from tests.support.python import run_python
 from tests.support.server import orbit_environ
 
-# Differences that are accepted. Add one only if it cannot be avoided, and list it in the changelog.
-ACCEPTED = {
-    "ec88f9b": [
-        # These took objects of internal classes, which a program could not build from public names.
-        r"(call \w+\.read:|members \w+: read) removed",
-        r"call (OrbitClient|AsyncOrbitClient|InMemoryOrbit)\.call: timeout removed",
-        # The SDK builds these objects. 5c42f5a reordered or renamed their arguments, and only one form can be kept.
-        r"call (BatchItemResult|Operation|Task|TaskSummary): \d+:\w+ removed",
-        r"call (Event|Firing|Plan|PlanVersion|Queue|QueueStats): \d+:raw removed",
-        r"call Task(Canceled|Expired|NotSucceeded|OutcomeUnknown): ((1:)?words removed|outcome is now required)",
-    ],
-}
-# The releases disagree about these defaults, so only the latest one's value can be kept.
-RELEASED_WITH_TWO_DEFAULTS = [
-    r"call Relay(\.run)?: the default of (using|kept) .*",
-    r"call orbit_in_memory: the default of policy .*",
-    r"call \w+\.set_queue_key: the default of (max_running|start_rate|weight) .*",
-    r"command orbit_outbox_relay: the default of --(database|interval) .*",
-    r"setting ORBIT_DATABASE_URL: the default .*",
-]
 PRODUCTION = {"ORBIT_SECRET_KEY": "s" * 32}
 
 
-@pytest.fixture(scope="module")
-def current() -> str:
-    return surface_of(ROOT)
+def upgrade_steps() -> str:
+    """The steps for the version that is not released yet."""
+    newest = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    return newest.partition("### When you upgrade")[2]
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_public_interface_of_a_release_is_kept(release: str, current: str) -> None:
-    found = breaks((RECORDED / f"{release}.txt").read_text(), current)
+def test_the_changelog_names_each_break_of_the_released_interface() -> None:
+    found = breaks(INTERFACE.read_text(), surface_of(ROOT))
 
-    accepted = ACCEPTED.get(release, []) + (RELEASED_WITH_TWO_DEFAULTS if release != latest() else [])
-    assert [one for one in found if not any(re.fullmatch(pattern, one) for pattern in accepted)] == []
+    named = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`([^`]+)`", upgrade_steps()))))
+    assert [one for one in found if subject_of(one) not in named] == []
+
+
+@pytest.mark.parametrize(
+    ("found", "subject"),
+    [
+        ("setting ORBIT_A: removed", "ORBIT_A"),
+        ("cli orbit task: --a-b removed", "--a-b"),
+        ("call f: 0:a removed", "a"),
+        ("message m: a.b is now required", "b"),
+        ("call C.f: the default of a changed from 1 to no value", "a"),
+    ],
+)
+def test_a_break_is_known_by_the_name_that_has_changed(found: str, subject: str) -> None:
+    assert subject_of(found) == subject
 
 
 @pytest.mark.parametrize(
@@ -75,7 +69,7 @@ def test_a_changed_default_in_the_code_is_reported(tmp_path: Path) -> None:
     with (tmp_path / "sdk/orbit_sdk/limits.py").open("a") as limits:
         limits.write("RETRY_ATTEMPTS_DEFAULT = 4\n")
 
-    found = list(breaks((RECORDED / f"{latest()}.txt").read_text(), surface_of(tmp_path)))
+    found = list(breaks(INTERFACE.read_text(), surface_of(tmp_path)))
 
     assert "constant orbit_sdk RETRY_ATTEMPTS_DEFAULT: the default of value changed from 3 to 4" in found
 

@@ -18,7 +18,7 @@ class Order:
     number: int
     ids: dict[str, str]  # of the results, by task
     is_ordered: bool  # The code that placed it uses tags and sequences.
-    expects_apology: bool  # A worker with `on_failure` had started.
+    expects_apology: bool
 
 
 def outcome_of(task: str) -> str:
@@ -34,10 +34,9 @@ def request(port: int, path: str, **query: str) -> Any:
 class Customers:
     """Each order goes to the next web process, and every web process then reads the latest orders' results."""
 
-    def __init__(self, ports: list[int], *, expect_apologies: bool) -> None:
+    def __init__(self, ports: list[int]) -> None:
         self.orders: list[Order] = []
         self.failures: list[str] = []
-        self.expect_apologies = expect_apologies
         self._ports = list(ports)
         self._ports_lock = threading.Lock()
         self._stopped = threading.Event()
@@ -72,9 +71,8 @@ class Customers:
                     self.failures.append(f"a request for order {number} failed: {error!r}")
 
     def _place_order(self, number: int, port: int) -> None:
-        expects_apology = self.expect_apologies
         answer = request(port, f"orders/{number}/place")
-        order = Order(number, answer["ids"], answer["is_ordered"], expects_apology)
+        order = Order(number, answer["ids"], answer["is_ordered"], expects_apology=True)
         self.orders.append(order)
         request(port, f"orders/{number}/cancel-reminder", id=order.ids["remind"])
 

@@ -6,8 +6,10 @@ import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pathlib import Path
 
-from tests.releases.deployment import Installation, Programs, database_setting, releases_since
+from tests.releases.archive import ROOT
+from tests.releases.deployment import LATEST, Programs, checkout_of, database_setting
 from tests.releases.programs.store import journal
 from tests.releases.rehearsal.customers import Customers, request
 from tests.releases.rehearsal.report import Report
@@ -28,17 +30,15 @@ class Service:
 class Site(ExitStack):
     """Two instances of `command` and two web processes. The first of `database_urls` is the project's."""
 
-    def __init__(
-        self, installation: Installation, command: str, options: dict[str, object], database_urls: list[str]
-    ) -> None:
+    def __init__(self, folder: Path, command: str, options: dict[str, object], database_urls: list[str]) -> None:
         super().__init__()
-        self.folder = installation.folder.parent
+        self.folder = folder
         self.instances: list[Service] = []
         self.webs: list[Service] = []
         self.interrupted_exports = 0
         self._command = command
         self._database_urls = database_urls
-        self._programs = Programs(installation.folder, self.folder, url="", credentials=self.folder / "unused")
+        self._programs = Programs(checkout_of(LATEST), self.folder, url="", credentials=self.folder / "unused")
         self._programs.includes_server = True
         self._programs.environ |= {
             "DJANGO_SETTINGS_MODULE": "store.settings",
@@ -46,8 +46,8 @@ class Site(ExitStack):
             "STORE_OPTIONS": json.dumps(options),
         }
 
-    def open(self, release: str) -> None:
-        """Starts the release's processes, the customers and the long tasks."""
+    def open(self) -> None:
+        """Starts the latest release's processes, the customers and the long tasks."""
         (self.folder / journal.FILE).touch()
         self._programs.run("-m", "django", "migrate", "--verbosity=0")
         self.webs = [self._start_web() for _ in range(2)]
@@ -55,11 +55,14 @@ class Site(ExitStack):
             self.instances.append(self._start_instance())
             self._wait_until(lambda: is_ready(self.instances[-1].port))
         self._wait_until(lambda: all(map(_is_listening, self.webs)))
-        has_on_failure = release in releases_since("1.9.0")
-        self.customers = self.enter_context(Customers([web.port for web in self.webs], expect_apologies=has_on_failure))
+        self.customers = self.enter_context(Customers([web.port for web in self.webs]))
         self.long_task_ids = request(self.webs[0].port, "long-tasks")
         self._wait_until(lambda: self._runner_of("export") and self._runner_of("render"))
         self.wait_for_orders()
+
+    def install(self) -> None:
+        """Processes that start from here on use a new environment, with the current code."""
+        self._programs.checkout = ROOT
 
     def manage(self, *arguments: str) -> None:
         """Runs a command of the project during a report."""
@@ -78,7 +81,6 @@ class Site(ExitStack):
             self._stop_instance(old)
             self.instances.append(self._start_instance())
             self._report_until(lambda: is_ready(self.instances[-1].port))
-            self.customers.expect_apologies = True
             self.wait_for_orders(6)  # Enough for a sequence to go wrong while both releases run.
 
     def restart_web(self, index: int) -> None:

@@ -17,14 +17,12 @@ PROGRAM = program_source(__file__, "changed_steps_program")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
-def test_a_waiting_task_resumes_under_the_other_release(direction: str, node: RunningOrbit, tmp_path: Path) -> None:
+def test_a_waiting_task_resumes_after_an_upgrade(node: RunningOrbit, tmp_path: Path) -> None:
     unpack("5c42f5a", tmp_path)
     access = {"ORBIT_URL": node.url, "ORBIT_CREDENTIALS_FILE": str(node.aged.path)}
-    releases = [tmp_path, ROOT] if direction == "upgrade" else [ROOT, tmp_path]
     queue = f"deploy-{secrets.token_hex(6)}"
 
-    for phase, release in zip(["before", "after"], releases, strict=True):
+    for phase, release in zip(["before", "after"], [tmp_path, ROOT], strict=True):
         environment = {**os.environ, **access, "PYTHONPATH": str(release / "sdk")}
         command = [sys.executable, "-c", PROGRAM, queue, phase]
         done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=90)
@@ -32,4 +30,4 @@ def test_a_waiting_task_resumes_under_the_other_release(direction: str, node: Ru
 
     same, changed = done.stdout.splitlines()
     assert same == "[[1], 'yes']"
-    assert changed == "STEP_CHANGED" or direction == "downgrade"
+    assert changed == "STEP_CHANGED"

@@ -9,9 +9,11 @@ from tasks_app.models.failures import Failure, FailureWatch
 from tasks_app.models.fairness import FairnessKey, KeyBacklog
 from tasks_app.models.inquiries import Inquiry
 from tasks_app.models.logs import TaskLog
+from tasks_app.models.merges import Merge, MergedCall
 from tasks_app.models.nodes import DatabaseIdentity, Node, NodeState, Observation
 from tasks_app.models.pauses import HandlerPause
 from tasks_app.models.plans import FiringStatus, Plan, PlanFiring, PlanSet, PlanSetWorker, PlanVersion
+from tasks_app.models.pruned_trees import Descendant, PrunedChildren
 from tasks_app.models.records import (
     ActorKind,
     AuditEntry,

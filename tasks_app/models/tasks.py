@@ -375,6 +375,7 @@ class Child(models.Model):
 
     child_id = IdField(primary_key=True, db_comment="the task that was submitted")
     parent_id = IdField(db_comment="the running task that submitted it")
+    is_undo = models.BooleanField(null=True, db_comment="it undoes the work of its canceled parent; NULL: it does not")
 
     class Meta:
         db_table = "orbit_child"

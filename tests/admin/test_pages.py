@@ -362,6 +362,7 @@ def test_every_model_of_orbit_has_a_page():
     not_shown = {"PlanSet", "PlanSetWorker"}  # only the bookkeeping of a sync
     not_shown |= {"Erasure"}  # The page of the task says whether it was erased.
     not_shown |= {"Burst", "JoinedCall", "KeyBacklog", "UniqueKey"}  # indexes of tasks, for submits and claims
+    not_shown |= {"Descendant", "Merge", "MergedCall", "PrunedChildren"}  # what cancels and counts of children read
     not_shown |= {"CountPart"}  # included in the counts of queues and applications
     not_shown |= {"Failure", "FailureWatch"}  # which `on_failure` tasks are still to be enqueued
     not_shown |= {"AlertChannel"}  # which alerts were sent

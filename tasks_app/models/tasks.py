@@ -103,6 +103,10 @@ class Task(models.Model):
     # Replay and dismissal
     replayed_from = IdField(null=True, db_comment="the task that this one replays")
     replayed_as = IdField(null=True, db_comment="the task that replays this one")
+    first_task_id = IdField(null=True, db_comment="for a replay that does not start over: the task that began its work")
+    is_corrected = models.BooleanField(
+        null=True, db_comment="true if a replay since the first task has corrected its input, otherwise NULL"
+    )
     dismissed_at = InstantField(null=True, db_comment="when it was dismissed from the dead letters")
 
     # What submitted it
@@ -290,6 +294,9 @@ class Attempt(models.Model):
         null=True, db_comment="a lost attempt counts as running until then; equals started_at once it has stopped"
     )
     snoozed_until = InstantField(null=True, db_comment="when the task asked to run again; NULL: it did not snooze")
+    is_uncounted = models.BooleanField(
+        null=True, db_comment="true if it was interrupted after a step and used up no retry, otherwise NULL"
+    )
     is_atomic = models.BooleanField(db_default=False, db_comment="whether its writes commit with a completion record")
     reconcile_after_ms = models.BigIntegerField(
         null=True, db_comment="how long its external calls may take to arrive; NULL: no reconcile function"

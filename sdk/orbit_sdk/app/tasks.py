@@ -322,6 +322,7 @@ class AppTask(Schedulable, Generic[P, R]):
             raise ConfigError(f"task {self.name!r}: process needs a function at the top level of a module")
         # With the option `process`, a child process calls this to find the handler again.
         load = partial(_load_handler, self.function.__module__, self.name, self.version)
+        middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
         execution.register(
             handlers,
             self.handler(),
@@ -330,6 +331,7 @@ class AppTask(Schedulable, Generic[P, R]):
             options=self.options,
             load=load,
             reconcile=self._reconciler(),
+            middleware=partial(self._attempt, middleware=middleware) if middleware else None,
         )
 
     def load_reconcile(self) -> Callable[..., object] | None:

@@ -11,7 +11,7 @@ outcome. `Unknown` makes the task UNKNOWN. `Suspended` makes it wait, and a snoo
 import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pkgutil import resolve_name
@@ -24,7 +24,7 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.databases.guard import guard_connections, waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, prevailing_snooze
 from orbit_sdk.worker.running.django_project import load_django_project
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
@@ -235,6 +235,7 @@ def register(
     options: TaskOptions,
     load: Callable[[], HandlerFunction],
     reconcile: HandlerFunction | None = None,
+    middleware: EnterMiddleware | None = None,
 ) -> None:
     """Add a task's handler under its name and its aliases. Raises ConfigError.
 
@@ -263,12 +264,13 @@ def register(
             sensitive=bool(options.sensitive),
             reconcile=reconcile,
             reconcile_after=options.reconcile_after,
+            middleware=middleware,
         )
 
 
 def reconciler(
     function: Callable[..., object],
-    enter_attempt: Callable[[Context, Any], AbstractContextManager[object]],
+    enter_attempt: EnterMiddleware,
     convert: Callable[[object], object],
 ) -> HandlerFunction:
     """Wrap a reconcile function for the worker. `convert` prepares a result as for the task's own function.

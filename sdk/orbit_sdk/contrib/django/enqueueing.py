@@ -9,12 +9,13 @@ example with another priority level. And a deploy may have changed the task's *d
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.contrib.django import signals
 from orbit_sdk.contrib.django.compat import DjangoTask
-from orbit_sdk.contrib.django.defining import submissions, tenants
+from orbit_sdk.contrib.django.defining import submissions, tenant_activation, tenants
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import as_invalid_task
@@ -33,13 +34,16 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
     """Enqueue a call of a validated task, send `task_enqueued`, and return the result."""
     options = options_of(task, backend)
     # It hides a sensitive task's arguments in logs and error reports.
-    with masking([args, kwargs], when=bool(options.sensitive)):
+    with masking([args, kwargs], when=bool(options.sensitive)), ExitStack() as stack:
         # The result has no id yet. Its arguments have the form in which the task will receive them.
         result = building.new_result(task, "", args=args, kwargs=kwargs, alias=backend.alias)
         submissions.check_arguments(task, backend, result.args, result.kwargs)
         with as_invalid_task(task):
             # With the option CURRENT_TENANT, the scope prefixes keys and tags with the caller's tenant.
             scope = tenants.current_scope(backend.options)
+            # A worker's background job enqueues follow-up tasks, and no tenant is active there for the project's code.
+            if scope.follow_up is not None and (options.depends_on_arguments or signals.has_receivers("task_enqueued")):
+                stack.enter_context(tenant_activation.activated(backend.options, scope.tenant))
             given_key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
         given_key = scope.idempotency_key(given_key)
         if backend.uses_outbox:

@@ -4,6 +4,7 @@ import enum
 import inspect
 import typing
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from inspect import Parameter
@@ -23,6 +24,8 @@ from orbit_sdk.worker.workflows.reconciling import accepts, checked_after_ms
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
 # The most that a reconcile function adds to its handler's item in `hello`.
 _DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')
+
+EnterMiddleware = Callable[[Context, Any], AbstractContextManager[object]]  # takes the context and the payload
 
 
 class RunIn(enum.Enum):
@@ -66,6 +69,7 @@ class Handler:
     reader: Reader | None  # checks and converts the payload, if that is annotated
     steps: bool = False  # records steps
     reconciler: Reconciler | None = None
+    middleware: EnterMiddleware | None = None  # wraps the reconcile functions of its steps
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`, or an
     # older server leaves that option out of its offer.
     sensitive: bool = False
@@ -122,6 +126,7 @@ class Handlers:
         reconcile_after: float | timedelta | None = None,
         atomic: bool = False,
         sensitive: bool = False,
+        middleware: EnterMiddleware | None = None,
     ) -> Handler:
         """Register a handler and return it.
 
@@ -152,7 +157,8 @@ class Handlers:
             run_in = RunIn.COROUTINE
         else:
             run_in = RunIn.THREAD
-        handler = replace(_handler(name, version, function, run_in, steps, sensitive), reconciler=reconciler)
+        handler = _handler(name, version, function, run_in, steps, sensitive)
+        handler = replace(handler, reconciler=reconciler, middleware=middleware)
         self._handlers[name, version] = handler
         self._announced_bytes += size
         return handler

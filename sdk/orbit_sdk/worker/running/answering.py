@@ -9,11 +9,12 @@ that step's reconcile function and arguments.
 """
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 
 from orbit_sdk.encoding.values import marked
-from orbit_sdk.errors import ConfigError
+from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.handlers import Handler
@@ -42,9 +43,11 @@ def _find_answer(
     context = Context(attempt_id=inquiry.attempt_id, fencing_token=inquiry.fencing_token, task=task)
     try:
         function = _bound_function(inquiry, handler, context)
-        return_value = function()
-        if inspect.isawaitable(return_value):
-            return_value = wait(return_value, task)
+        # A task's own reconcile function is already wrapped in its middleware.
+        with nullcontext() if inquiry.call is None else _middleware_of_step(handler, context):
+            return_value = function()
+            if inspect.isawaitable(return_value):
+                return_value = wait(return_value, task)
         return _answer_of(checked_answer(return_value, function), is_step=inquiry.call is not None)
     except InvalidAnswer as error:  # Its traceback has none of the user's code.
         context.log.warning("%s stays UNKNOWN: %s", task.handler, error)
@@ -82,6 +85,29 @@ def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context)
     # invalid payload. That would count as the answer FAILED, although it says nothing about the work.
     payload = context.task.payload if handler.reader is None else handler.reader(context.task.payload)
     return partial(reconciler.function, context, payload)
+
+
+@contextmanager
+def _middleware_of_step(handler: Handler | None, context: Context) -> Iterator[None]:
+    """Enter the task's middleware, as around the step itself. It may select the tenant in whose data to look.
+
+    A Fail that the block has not raised says nothing about the work, so it becomes an OrbitError.
+    """
+    if handler is None or handler.middleware is None:
+        yield
+        return
+    own_failure: Fail | None = None
+    try:
+        with handler.middleware(context, context.task.payload):
+            try:
+                yield
+            except Fail as failure:
+                own_failure = failure
+                raise
+    except Fail as failure:
+        if failure is own_failure:
+            raise
+        raise OrbitError(f"the step cannot be reconciled: {failure}") from failure
 
 
 def _answer_of(return_value: Done | NotDone | None, *, is_step: bool) -> Answer:

@@ -13,6 +13,7 @@ The second half of the file decides whether a callback only writes to the outbox
 """
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial, singledispatch
 from types import MethodType
@@ -29,7 +30,7 @@ from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.contrib.django.atomic.callees import Attribute, Call, calls_in, value_of
 from orbit_sdk.contrib.django.atomic.escapes import writes_to_outbox
 from orbit_sdk.contrib.django.atomic.holds import Holds
-from orbit_sdk.contrib.django.defining.tenants import defaulting_to_tenant_in
+from orbit_sdk.contrib.django.defining import tenant_activation
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.internals.django import commit_hooks, runs_commit_hooks, take_commit_hooks
@@ -125,12 +126,8 @@ class Callbacks:
             self._ctx.log.warning(_CAN_BE_LOST, getattr(function, "__qualname__", type(function).__name__))
 
     def _call(self, callback: Callback) -> None:
-        """Run a callback.
-
-        With the option CURRENT_TENANT, the task's middleware activates one of the project's tenants, but it has ended
-        by now. The tasks that the callback enqueues still get that tenant.
-        """
-        with defaulting_to_tenant_in(self._ctx.task.tags):
+        """Run a callback with the task's tenant. The middleware of an atomic task has ended by now."""
+        with nullcontext() if _is_orbits_bookkeeping(callback) else tenant_activation.of_attempt():
             callback()
 
 

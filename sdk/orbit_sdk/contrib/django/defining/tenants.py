@@ -34,6 +34,13 @@ _KEY_FIELDS = ("resource_key", "fairness_key", "unique_key", "sequence_key")
 class Scope:
     """Adapts the names in a call to its tenant. This class is for a backend without the option, and changes nothing."""
 
+    tenant: str | None = None
+    follow_up: "_FollowUp | None" = None
+
+    def can_see(self, tags: Iterable[str]) -> bool:
+        """Whether a task with these tags exists for the caller. A tenant sees only its own tasks."""
+        return self.tenant is None or tenant_in(tags) == self.tenant
+
     def name(self, name: str) -> str:
         """Return a key, a tag or a schedule's name as Orbit stores it."""
         return name
@@ -167,13 +174,19 @@ def following(key: str, tags: Collection[str]) -> Iterator[None]:
 
 
 @contextmanager
-def defaulting_to_tenant_in(tags: Iterable[str]) -> Iterator[None]:
-    """Give the block's calls the tenant of the task with these tags, unless the project has activated one."""
-    token = _default_tenant.set(tenant_in(tags))
+def defaulting_to(tenant: str) -> Iterator[None]:
+    """Give the block's calls this tenant, unless the project has activated one."""
+    token = _default_tenant.set(tenant)
     try:
         yield
     finally:
         _default_tenant.reset(token)
+
+
+def is_active(settings: Mapping[str, Any], tenant: str) -> bool:
+    """Whether the project has activated this tenant. Raises ConfigError."""
+    function = tenant_function(settings)
+    return function is not None and _active_tenant(function) == tenant
 
 
 def tenant_function(settings: Mapping[str, Any]) -> Callable[[], object] | None:

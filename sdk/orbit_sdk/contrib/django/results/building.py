@@ -37,6 +37,7 @@ from orbit_sdk.contrib.django.defining.task import (
     OrbitTaskFailed,
     copy_task,
 )
+from orbit_sdk.contrib.django.defining.tenants import current_scope
 from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.results.task_errors import class_path as class_path
@@ -223,13 +224,13 @@ def result_of_entry(
     if not entry.task_id:  # Orbit has not accepted the entry, so only the entry can show an outcome.
         read_refusal(result, entry)
     elif refresh:
-        _read_outcome(result, backend.reader, get_task(backend.reader, entry.task_id, result_id))
+        _read_outcome(result, backend.reader, get_task(backend, entry.task_id, result_id))
     return result
 
 
 def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
     """Return the result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
-    row = get_task(backend.reader, result_id, result_id)
+    row = get_task(backend, result_id, result_id)
     result = _result_of_row(backend, result_id, row)
     _read_outcome(result, backend.reader, row)
     return result
@@ -333,12 +334,30 @@ def read_state(result: OrbitTaskResult, row: Task) -> None:
         update_result(result, errors=[final_error(row)])
 
 
-def get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
+def get_task(backend: SendsToOrbit, task_id: str, result_id: str) -> Task:
     """Read the task of a result. Raises TaskResultDoesNotExist."""
     try:
-        return reader.task(task_id)
+        row = backend.reader.task(task_id)
     except NotFound:
         raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}") from None
+    _require_visible(backend, result_id, row.tags)
+    return row
+
+
+def visible_entry(backend: SendsToOrbit, result_id: str) -> "OutboxEntry | None":
+    """Return a result's outbox entry, if it has one. Raises TaskResultDoesNotExist for that of another tenant."""
+    entry = find_entry(result_id)
+    if entry is not None:
+        from orbit_sdk.contrib.django.outbox.tags import tags_in  # its models need the app registry
+
+        _require_visible(backend, result_id, tags_in(entry.request))
+    return entry
+
+
+def _require_visible(backend: SendsToOrbit, result_id: str, tags: Collection[str]) -> None:
+    """Treat a task that is not the active tenant's like a missing one. Its ID can be computed from its key."""
+    if not current_scope(backend.options).can_see(tags):
+        raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}")
 
 
 def _stored_result(alias: str, result_id: str, handler: str, version: str, payload: Any) -> OrbitTaskResult:

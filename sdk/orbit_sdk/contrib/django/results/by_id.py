@@ -35,13 +35,13 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
 def outbox_entry(backend: SendsToOrbit, result_id: object) -> "OutboxEntry | None":
     """Return the result's outbox entry, or None if only Orbit can know the id.
 
-    Raises TaskResultDoesNotExist if the id is malformed, or if the entry belongs to another backend.
+    Raises TaskResultDoesNotExist if the id is malformed, or if the entry belongs to another backend or tenant.
     """
     if not isinstance(result_id, str) or not is_id(result_id):
         raise TaskResultDoesNotExist(result_id)
     if "CLIENT" in backend.options:  # Tests that pass a client may forbid database queries.
         return None
-    entry = building.find_entry(result_id)
+    entry = building.visible_entry(backend, result_id)
     if entry is None:
         return None
     # MAIN is the main alias's destination. Every backend accepts it, because entries from before the column

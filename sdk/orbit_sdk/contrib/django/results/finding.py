@@ -52,7 +52,7 @@ def find_results(
     def entry_of(result_id: str | None) -> "OutboxEntry | None":
         if result_id is None or not uses_outbox:
             return None
-        return building.find_entry(result_id)
+        return building.visible_entry(backend, result_id)
 
     def read(last_id: str | None, count: int) -> list[Listed]:
         return _read(backend, search._replace(limit=count), last_id, entry_of(last_id))
@@ -71,7 +71,7 @@ def _read(
         unsent_entry = last_entry
     elif last_id is not None:
         task_id = last_id if last_entry is None else last_entry.task_id
-        search = search._replace(before=building.get_task(backend.reader, task_id, last_id))
+        search = search._replace(before=building.get_task(backend, task_id, last_id))
 
     results = _with_outbox(backend, search, unsent_entry) if backend.uses_outbox else _in_orbit(backend, search, None)
     return list(islice(results, search.limit))

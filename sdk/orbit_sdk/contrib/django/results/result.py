@@ -16,6 +16,7 @@ from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError, TaskResult, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.arguments import types_of
+from orbit_sdk.contrib.django.defining.tenants import current_scope
 from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
 from orbit_sdk.errors import ApiError, InvalidRequest
 from orbit_sdk.models.children import ChildCounts
@@ -154,6 +155,9 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     def _control(self) -> Control:
         """Return the object that delivers cancels and signals: through the outbox, or directly to Orbit."""
         backend = self._backend()
+        if not current_scope(backend.options).can_see(self.tags):
+            # This raises TaskResultDoesNotExist, unless the result only lacks its tags, as after a direct submission.
+            backend.get_unrefreshed_result(self.id)
         if not backend.uses_outbox:
             return DirectControl(backend.client, self.metadata.get("task_id") or self.id)
         from orbit_sdk.contrib.django.outbox.controls import OutboxControl  # its models need the app registry

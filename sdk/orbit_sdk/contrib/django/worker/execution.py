@@ -16,7 +16,7 @@ worker lost its lease. `task_finished` is not sent for an attempt that ends beca
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -27,6 +27,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from orbit_sdk.contrib.django import compat, signals
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask, TaskResultStatus, task_backends
+from orbit_sdk.contrib.django.defining import tenant_activation
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext, open_atomic_blocks
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of, retry_on_applies_on_request
@@ -62,7 +63,7 @@ from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.retry_forecast import will_be_retried
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
-from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
 from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
 from orbit_sdk.worker.running.execution import will_raise, will_return
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
@@ -82,11 +83,21 @@ def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
     path, options = task.module_path, options_of(task, task_backends[alias])
     load = partial(_load_handler, path, alias)  # gets the handler in a process that has not imported the task
     handler = handler_for(task, alias)
-    reconcile = _reconciler_for(task, options, alias)
-    register(handlers, handler, name=path, version=VERSION, options=options, load=load, reconcile=reconcile)
+    middleware = _middleware_of(task_backends[alias])
+    enter_attempt = partial(_enter_attempt, task, options, alias, middleware)
+    register(
+        handlers,
+        handler,
+        name=path,
+        version=VERSION,
+        options=options,
+        load=load,
+        reconcile=_reconciler_for(task, options, enter_attempt),
+        middleware=enter_attempt if middleware else None,
+    )
 
 
-def _reconciler_for(task: DjangoTask, options: TaskOptions, alias: str) -> HandlerFunction | None:
+def _reconciler_for(task: DjangoTask, options: TaskOptions, enter_attempt: EnterMiddleware) -> HandlerFunction | None:
     """Return the handler that runs the task's `reconcile` function, or None if it has none.
 
     That function finds out whether an interrupted attempt took effect. Like the task, it runs inside the backend's
@@ -95,15 +106,16 @@ def _reconciler_for(task: DjangoTask, options: TaskOptions, alias: str) -> Handl
     reconcile = options.load_reconcile(task.func, takes_context=task.takes_context)
     if reconcile is None:
         return None
-    middleware = _middleware_of(task_backends[alias])
-
-    def enter_attempt(ctx: Context, payload: Any) -> AbstractContextManager[None]:
-        result = _result_of_attempt(task, alias, ctx, payload)
-        context = OrbitTaskContext(task_result=result, _context=ctx)
-        # `attempt` returns the context manager that applies the middleware, here around the reconcile function.
-        return attempt(ctx, *_copied_arguments(result), options=options, middleware=middleware, task_context=context)
-
     return reconciler(reconcile, enter_attempt, partial(storable, types_of(task)))
+
+
+def _enter_attempt(
+    task: DjangoTask, options: TaskOptions, alias: str, middleware: list[Middleware], ctx: Context, payload: Any
+) -> AbstractContextManager[None]:
+    """Return the context manager that applies the middleware around a reconcile function."""
+    result = _result_of_attempt(task, alias, ctx, payload)
+    context = OrbitTaskContext(task_result=result, _context=ctx)
+    return attempt(ctx, *_copied_arguments(result), options=options, middleware=middleware, task_context=context)
 
 
 def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
@@ -176,7 +188,7 @@ def run_attempt(
     """
     # Receivers share `result`, so the function's arguments and return value are separate copies.
     ctx.args, ctx.kwargs = _copied_arguments(result)
-    _send_signal("task_started", backend, result)
+    _send_signal("task_started", backend, result, ctx)
     try:
         if middleware is None:
             middleware = _middleware_of(backend)
@@ -184,7 +196,8 @@ def run_attempt(
         if options.atomic:
             may_repeat = partial(may_repeat_atomic, ctx, options)
             # The transaction includes the middleware, so that nothing can fail the task after its commit.
-            value = run_atomic_task(ctx, options.atomic, call, may_repeat=may_repeat)
+            with tenant_activation.during_attempt(partial(_with_tenant, backend, result, ctx)):  # for its callbacks
+                value = run_atomic_task(ctx, options.atomic, call, may_repeat=may_repeat)
         elif can_wait:
             value = run_or_wait(ctx, options, call)
         else:
@@ -203,7 +216,7 @@ def run_attempt(
         # Tell the worker the outcome before the signal's receivers run. `will_return` does the same below.
         will_raise(reported, has_receivers=signals.has_receivers("task_finished"))
         _record_exception(result, ctx, options, error, reported)
-        _send_signal("task_finished", backend, result)  # Django's logging receiver reads the current exception.
+        _send_signal("task_finished", backend, result, ctx)  # Django's logging receiver reads the current exception.
         if reported is error:
             raise
         raise reported from error
@@ -211,7 +224,7 @@ def run_attempt(
     # An atomic task's value comes from its committed JSON, with numbers kept as text. Receivers get plain numbers.
     value_for_receivers = decode(encode_text(value)) if options.atomic else value
     _record_success(result, ctx, value_for_receivers)
-    _send_signal("task_finished", backend, result)
+    _send_signal("task_finished", backend, result, ctx)
     return value
 
 
@@ -298,10 +311,17 @@ async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
         raise
 
 
-def _send_signal(name: str, backend: DjangoBackend, result: OrbitTaskResult) -> None:
+def _with_tenant(backend: DjangoBackend, result: OrbitTaskResult, ctx: Context) -> AbstractContextManager[None]:
+    """Return a context manager that activates the task's tenant outside its middleware."""
+    context = OrbitTaskContext(task_result=result, _context=ctx)
+    return tenant_activation.activated(backend.options, context.tenant, context)
+
+
+def _send_signal(name: str, backend: DjangoBackend, result: OrbitTaskResult, ctx: Context) -> None:
     """Send the Django signal with this name. An error in a receiver is logged, and does not affect the task."""
     try:
-        with without_error_mail(backend, result):
+        tenant = _with_tenant(backend, result, ctx) if signals.has_receivers(name) else nullcontext()
+        with tenant, without_error_mail(backend, result):
             signals.send(name, type(backend), result)
     except BaseException:  # Django catches only Exception, and a receiver may raise SystemExit or Unknown.
         _log.exception("A receiver of %s failed for task %s.", name, result.id)

@@ -23,13 +23,13 @@ def task_row(**columns: Any) -> Any:
         "fairness_key": None, "started_at": None, "origin": None, "is_sensitive": None, "retry_mode": None,
         "tags": None, "sequence_key": None,
     }  # fmt: skip
+    usual["has_exclusive_key"] = "resource_key" in columns or "unique_key" in columns
     return SimpleNamespace(**usual | columns)
 
 
 def claimed(**columns: Any) -> Any:
     """The `Offer` that a claim returns for such a task."""
     usual = {"payload": "null", "payload_version": "v1", "resource_key": None, "traceparent": None, "is_limited": False}
-    usual["is_exclusive"] = False
     return SimpleNamespace(task=task_row(**columns), **usual | columns)
 
 

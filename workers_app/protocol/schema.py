@@ -437,7 +437,7 @@ def _task(attempt_description: str) -> Schema:
             "tags": {"type": "array", "items": ref("name")},
             "sensitive": described({"const": True}, "Keep the payload out of logs, errors and progress messages."),
             "repeatable": described({"const": True}, "The retry mode is SAFE: a lost lease can start another attempt."),
-            "exclusive": described({"const": True}, "A limit or a key makes this Celery task stop at a lost lease."),
+            "exclusive": described({"const": True}, "A key forbids other tasks to run beside this one."),
         },
     )
 

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from tasks_app.domain.tasks.records.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
-from tasks_app.shared import celery_calls
 from tasks_app.shared.tags import decode_tags
 from tasks_app.states import Policy, RetryMode, TaskState
 from workers_app.protocol.client_messages import Capability
@@ -153,8 +152,7 @@ def _task(
         tags=decode_tags(task.tags) or None,
         sensitive=True if task.is_sensitive else None,
         repeatable=True if task.retry_mode == RetryMode.SAFE else None,
-        # Tells a Celery task that a limit or key applies, so that it must stop if its lease is lost.
-        exclusive=True if capability.handler_version == celery_calls.VERSION and claimed.is_exclusive else None,
+        exclusive=True if task.has_exclusive_key else None,
     )
     return _splice(members, "payload", claimed.payload)
 

@@ -122,8 +122,10 @@ class TaskPage(OrbitModelAdmin):
         blocker_ids = _blocker_ids(why)
         key = idempotency_keys([target.task_id]).get(target.task_id)
         # An attempt can keep running after Orbit has given it up. `reporting_workers` then names its worker. To save a
-        # query, the page asks only if the task has lost a lease or is in a sequence, whose next task waits for it.
-        may_still_run = target.losses or target.sequence_key is not None
+        # query, the page asks only if the task has lost a lease, is in a sequence, or runs with a time limit.
+        has_time_limit = target.attempt_timeout_ms is not None or target.deadline_at is not None
+        may_be_overdue = target.state == TaskState.RUNNING and has_time_limit
+        may_still_run = target.losses or target.sequence_key is not None or may_be_overdue
         return {
             "has_own_header": True,
             "heading": target.handler.handler,

@@ -15,6 +15,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases.transactions import reading
+from tasks_app.domain.tasks.records.rows import TASK_COLUMNS, from_columns
 from tasks_app.domain.upkeep import sequences
 from tasks_app.domain.upkeep.checks import Finding, register, sql_list, walk, walk_resource_keys
 from tasks_app.domain.upkeep.retention import cutoff_of, submissions_audited_from
@@ -67,22 +68,21 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
 def leases() -> Iterator[Finding]:
     """Checks that no two tasks share an attempt, and that leases end in time.
 
-    A lease must end by the task's deadline and by its attempt's timeout, plus the grace period. Tasks in a sequence are
-    exempt, because they keep their leases for as long as their code runs.
+    A lease must end by its attempt's timeout and the grace period, unless the task keeps its place while its code runs.
     """
-    grace = settings.ORBIT.finish_grace_ms * US_PER_MS
     rows = walk(
-        "SELECT task_id, lease_until, deadline_at, started_at + attempt_timeout_ms * 1000, attempt_id, sequence_key,"
+        f"SELECT {TASK_COLUMNS},"
         " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.attempt_id = t.attempt_id AND a.task_id <> t.task_id)"
         f" FROM orbit_task t WHERE task_id > %s AND task_id <= %s AND state = '{TaskState.RUNNING.value}'"
     )
-    for task_id, lease_until, deadline_at, timeout_at, attempt_id, sequence_key, is_of_other_task in rows:
-        for limit, what in ((deadline_at, "deadline"), (timeout_at, "attempt time-out")):
-            if sequence_key is None and limit is not None and lease_until > limit + grace:
-                beyond = (lease_until - limit) // US_PER_MS
-                yield Finding("leases", f"task {task_id}", f"its lease ends {beyond} ms after its {what}")
+    for *columns, is_of_other_task in rows:
+        task = from_columns(columns)
+        subject, lease_until = f"task {task.task_id}", task.lease_until or 0
+        if task.attempt_timeout_at is not None and lease_until > task.stop_by and not task.keeps_place:
+            beyond = (lease_until - task.attempt_timeout_at) // US_PER_MS
+            yield Finding("leases", subject, f"its lease ends {beyond} ms after its attempt time-out")
         if is_of_other_task:
-            yield Finding("leases", f"task {task_id}", f"its attempt {attempt_id} belongs to another task")
+            yield Finding("leases", subject, f"its attempt {task.attempt_id} belongs to another task")
 
 
 def ownership() -> Iterator[Finding]:

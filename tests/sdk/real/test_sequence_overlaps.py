@@ -1,4 +1,4 @@
-"""With a real worker, nothing in a sequence starts beside a task that ignores a time limit or a cancel."""
+"""With a real worker, nothing with its key starts beside a task that ignores a time limit or a cancel."""
 
 from contextlib import ExitStack
 
@@ -16,7 +16,8 @@ RETURNING = ["expires", "expires_once", "timeout", "timeout_once", "async_expire
 @pytest.mark.slow
 @pytest.mark.database
 @pytest.mark.each_engine
-def test_the_next_task_and_the_retry_wait_until_the_code_has_stopped(tmp_path):
+@pytest.mark.parametrize("key", ["sequence_key", "resource_key"])
+def test_the_next_task_and_the_retry_wait_until_the_code_has_stopped(tmp_path, key):
     with ExitStack() as stack:
         url = stack.enter_context(private_database("overlaps"))
         project = project_on(url, tmp_path, stack)
@@ -30,7 +31,7 @@ def test_the_next_task_and_the_retry_wait_until_the_code_has_stopped(tmp_path):
         # On SQLite, a transaction that hangs would block the whole project.
         names = [*RETURNING, "canceled", "process", *([] if url.startswith("sqlite") else ["atomic"])]
 
-        outcomes = project.web()(f"sys.modules['jobs.tasks'].run({names})")
+        outcomes = project.web()(f"sys.modules['jobs.tasks'].run({names}, {key!r})")
 
     orders = {name: (tmp_path / f"{name}.order").read_text().split() for name in names}
     assert orders == {name: ["start", "end", "next"] for name in names} | {"process": ["start", "next"]}

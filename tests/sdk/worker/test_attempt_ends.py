@@ -176,3 +176,49 @@ def test_a_command_exits_after_a_drain_although_a_handler_hangs(node: FakeNode, 
         process.communicate(timeout=30)
 
     assert process.returncode == 0
+
+
+KEYS = [{"resource_key": "r"}, {"unique_key": "u"}, {"sequence_key": "s"}]
+
+
+@pytest.fixture
+def overdue(release: threading.Event, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A handler is stuck soon after its time limit, and its worker does not wait long for it."""
+    monkeypatch.setattr("orbit_sdk.worker.session.lease_clock.FINISH_GRACE_SECONDS", 0.1)
+    monkeypatch.setattr(stuck, "AFTER_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(stuck, "AFTER_DEADLINE_SECONDS", 0.5)
+
+
+@pytest.mark.usefixtures("overdue")
+@pytest.mark.parametrize("task", [*({"attempt_timeout_ms": 100} | key for key in KEYS), {"deadline_at": wire.NOW_US}])
+def test_a_worker_is_replaced_if_a_task_that_keeps_its_place_stays_stuck(
+    node: FakeNode, release: threading.Event, task: dict[str, Any]
+) -> None:
+    worker = Worker(node.url, "token", queues=[wire.QUEUE], concurrency=4)
+    worker.handler("hang")(lambda ctx, payload: release.wait(120))
+    worker.start()
+    attempt = node.submit("hang", **task)
+    node.wait(lambda: attempt in node.attempts_in(wire.Renew))
+    node.lose(attempt)
+
+    with pytest.raises(WorkerStuck, match="long after its time limit"):
+        worker.join(15)
+
+
+@pytest.mark.usefixtures("overdue")
+def test_that_restart_waits_for_a_task_that_its_drain_would_interrupt(node: FakeNode, release: threading.Event) -> None:
+    finish = threading.Event()
+    worker = Worker(node.url, "token", queues=[wire.QUEUE], concurrency=4, drain_timeout=0.1)
+    worker.handler("hang")(lambda ctx, payload: release.wait(120))
+    worker.handler("long")(lambda ctx, payload: finish.wait(120))
+    worker.start()
+    long = node.submit("long")
+    hanging = node.submit("hang", attempt_timeout_ms=100, resource_key="r")
+
+    node.wait(lambda: node.attempts_in(wire.Renew).count(hanging) >= 5)
+    assert not node.of_kind(wire.Drain)
+    finish.set()
+
+    assert node.report_of(long).outcome == "SUCCEEDED"
+    with pytest.raises(WorkerStuck):
+        worker.join(15)

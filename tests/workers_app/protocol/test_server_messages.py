@@ -67,6 +67,7 @@ def test_offer_reports_all_that_the_task_has() -> None:
         "attempt": 3,
         "attempt_timeout_ms": 60_000,
         "resource_key": "tenant/ä",
+        "exclusive": True,
         "parent_task_id": SESSION_ID,
         "origin": f"{QUEUE_ID}:1790000000",
         "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",

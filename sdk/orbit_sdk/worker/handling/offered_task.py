@@ -31,9 +31,7 @@ class OfferedTask:
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
     sensitive: bool = False  # The payload must not appear in logs or errors.
     repeatable: bool = False  # It was submitted with the retry mode SAFE. Servers before 1.8.0 do not say so.
-    # A Celery task may keep running after it has lost its lease. An exclusive one must stop, because a `max_running`, a
-    # resource key or a unique key limits what may run alongside it.
-    exclusive: bool = False
+    exclusive: bool = False  # A key, such as a resource key, forbids other tasks to run alongside it.
 
     def __init__(self, members: Mapping[str, Any]) -> None:
         # The offer's JSON members become attributes, and the class supplies the defaults. The two times stay text until

@@ -58,7 +58,7 @@ class ActiveAttempts:
         self._run_in[attempt.attempt_id] = handler.run_in
         # Only Celery's handlers have `outlives_lease`. If such a task is not safe to repeat, its attempt is *awaited*:
         # even after a lost lease, the server delays the task's next run until the attempt ends. So the handler may
-        # continue without its lease, unless a limit says what may run alongside it (`exclusive`).
+        # continue without its lease, unless a key forbids other tasks to run alongside it (`exclusive`).
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())

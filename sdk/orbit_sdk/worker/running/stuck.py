@@ -3,6 +3,9 @@
 An attempt has *ended* if its lease is lost for certain and it may not continue without one, or if it has reached its
 `hard_deadline`, which follows from its timeout. Its handler is *stuck* if it still runs GRACE_SECONDS later, or
 OVERDUE_SECONDS after the hard deadline if that is sooner.
+
+A stuck handler whose task keeps its place may still succeed, but other tasks may be waiting for it. It is *hopeless*
+once it has outlasted its time limit by far. Only the end of the process then frees that place.
 """
 
 from orbit_sdk.errors import OrbitError
@@ -10,6 +13,9 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS
 
 GRACE_SECONDS = 5.0  # How long a handler has to stop after its attempt has ended.
+AFTER_TIMEOUT_SECONDS = 60.0  # A stuck handler is hopeless this long after its hard deadline.
+# A deadline says nothing about how long the function takes, and it may have started just before it.
+AFTER_DEADLINE_SECONDS = 600.0
 
 
 class WorkerStuck(OrbitError):
@@ -42,6 +48,15 @@ class StuckHandlers:
         was_stuck = attempt in self._stuck
         self._stuck.discard(attempt)
         return was_stuck
+
+    def find_hopeless(self, now: float) -> Attempt | None:
+        """Return an attempt that keeps its place, and whose handler is not expected to end."""
+        for attempt in self._stuck:
+            long_timed_out = now >= attempt.hard_deadline + AFTER_TIMEOUT_SECONDS
+            long_expired = now >= attempt.expires_at + AFTER_DEADLINE_SECONDS
+            if attempt.keeps_place and (long_timed_out or long_expired):
+                return attempt
+        return None
 
     def newly_stuck(self, now: float) -> list[Attempt]:
         """Return the attempts whose handlers' grace period has ended since the last call, and count them as stuck.

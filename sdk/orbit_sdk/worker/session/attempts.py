@@ -56,6 +56,7 @@ class Attempt:
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
     hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
+    expires_at: float = math.inf  # The deadline of its task.
 
     # What the handler reports.
     progress: tuple[int, str | None] | None = None  # The latest percentage and message, if not sent yet.
@@ -94,13 +95,19 @@ class Attempt:
         return f"<Attempt {self.attempt_id} {self.phase.value}>"
 
     @property
+    def keeps_place(self) -> bool:
+        """Whether the task stays RUNNING, with its keys, for as long as the handler outlasts its time limit."""
+        ends_by_expiring = self.expires_at < self.hard_deadline
+        return ends_by_expiring or "exclusive" in self.task or "sequence_key" in self.task
+
+    @property
     def reports_its_end(self) -> bool:
         """Whether the server must learn when the handler ends, even if the lease is lost by then.
 
-        The task's retry, or the next task of its sequence, must not run alongside this handler. So the worker keeps
+        The task's retry, or the next task with its key, must not run alongside this handler. So the worker keeps
         sending renewals as a sign that the handler still runs, and finally reports its end.
         """
-        return self.is_awaited or "sequence_key" in self.task
+        return self.is_awaited or self.keeps_place
 
     @property
     def task_ids(self) -> dict[str, Any]:

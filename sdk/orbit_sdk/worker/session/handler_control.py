@@ -64,7 +64,7 @@ class HandlerControl:
 
         - The task or one of its steps has a reconcile function. If the server asked that function now, it could answer
           that the work has had no effect, just before the handler completes the work.
-        - The attempt `reports_its_end`: the task's retry, or the next task of its sequence, must wait for the handler.
+        - The attempt `reports_its_end`: the task's retry, or the next task with its key, must wait for the handler.
         """
         self._slots.lease_lost(attempt)  # This forgets the attempt, but its handler still occupies a slot.
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")

@@ -15,7 +15,7 @@ class LateWork:
 
     are_results_accepted: bool = False  # The worker has `late_results` on, and its latest server supports them.
     # The attempts whose handlers still run. The worker keeps sending renewals for them. The server refuses each, but
-    # learns that the handler still runs, so that the task's retry, or the next task of its sequence, must wait.
+    # learns that the handler still runs, so that the task's retry, or the next task with its key, must wait.
     running: set[Attempt] = field(default_factory=set)
     finishes: set[Attempt] = field(default_factory=set)  # The attempts whose late outcome is not acknowledged.
     # The unacknowledged results of steps with `once=True`. They are sent even if the lease is lost in the meantime.

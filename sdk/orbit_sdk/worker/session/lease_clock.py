@@ -39,18 +39,19 @@ class LeaseClock:
         return now + self._server_offset
 
     def begin(self, attempt: Attempt, now: float) -> None:
-        """Set the latest possible end of the attempt's leases, and the time of its first renewal."""
+        """Set the attempt's time limits, and the time of its first renewal."""
         timeout_ms = attempt.task.get("attempt_timeout_ms")
         if timeout_ms is not None:
             attempt.hard_deadline = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS
+        deadline = attempt.task.get("deadline_at")
+        if deadline is not None:
+            attempt.expires_at = parse_instant(deadline).timestamp() - self._server_offset
         attempt.renew_at = now + self.lease_seconds / 3  # This leaves time for another try if a renewal fails.
 
     def time_limit(self, attempt: Attempt) -> float:
         """Return when the attempt times out or its task expires. The server ends its lease soon afterwards."""
-        deadline = attempt.task.get("deadline_at")
-        expires_at = math.inf if deadline is None else parse_instant(deadline).timestamp() - self._server_offset
         # `hard_deadline` is the attempt's timeout plus the grace period, or infinite without a timeout.
-        return min(expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
+        return min(attempt.expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
 
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:
         """Return the end of a lease that was requested at `sent_at`."""

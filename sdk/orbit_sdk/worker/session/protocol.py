@@ -458,7 +458,7 @@ class WorkerProtocol:
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
         if attempt.reports_its_end and has_given_up_lease:
-            # The server delays a retry, or the next task of a sequence, until this handler's end is reported.
+            # The server delays a retry, or the next task with its key, until this handler's end is reported.
             self.slots.remove(attempt)
             self.report_late(attempt, report)
         elif report is None or (attempt.lost and report.outcome == "LOST"):

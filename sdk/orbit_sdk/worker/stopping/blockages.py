@@ -8,7 +8,8 @@ there are too many. `check` looks for three kinds of blockage:
 2. A coroutine handler that blocks the event loop which all coroutine handlers share. The worker stops asking for such
    tasks, and returns those that have not begun.
 3. A cancelled handler that does not stop. It is *stuck* if it still runs `stuck.GRACE_SECONDS` after its attempt has
-   ended, and its slot is then given to another task.
+   ended, and its slot is then given to another task. If other tasks may be waiting for its end, the process is
+   replaced once it is hopeless.
 
 The connection has an event loop of its own. If that one was blocked, `report_stall` can only log it afterwards.
 """
@@ -101,3 +102,7 @@ class BlockageMonitor:
         # process is replaced only when it has more stuck handlers than slots.
         if len(stuck_handlers) > self._protocol.profile.concurrency:
             self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")
+        hopeless = stuck_handlers.find_hopeless(now)
+        # The worker can still run other tasks, so it need not sacrifice a long one to this restart.
+        if hopeless is not None and not self._shutdown.would_interrupt_long_task(now):
+            self._shutdown.replace_process(f"{hopeless.task['handler']} still runs long after its time limit")

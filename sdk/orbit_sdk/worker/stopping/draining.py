@@ -18,7 +18,7 @@ from orbit_sdk.worker.connecting.link import Link
 from orbit_sdk.worker.handling.handlers import RunIn
 from orbit_sdk.worker.receiving.active_attempts import ActiveAttempts
 from orbit_sdk.worker.running.runners import ProcessPools
-from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.attempts import Attempt, Phase
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.reasons import Stopping, StopReason
@@ -139,6 +139,13 @@ class Shutdown:
             self.drain_for_restart(reason)
         else:
             self._recycle(reason)
+
+    def would_interrupt_long_task(self, now: float) -> bool:
+        """Whether `replace_process` would drain with a timeout that a running task has already exceeded."""
+        if self._recycling is not None:
+            return False
+        running = (attempt for attempt in self._protocol.slots if attempt.phase is Phase.RUNNING)
+        return any(now - attempt.started_at > self._drain_timeout for attempt in running)
 
     def drain_for_restart(self, reason: str) -> None:
         """Drain within the drain timeout, and make the run raise WorkerStuck. A worker that is stopping ignores it."""

@@ -4,8 +4,8 @@ A task's row has three times. `lease_until` is the stored end of the lease. `sto
 ended: its deadline or timeout, plus a grace period. `granted_until` is the end that the worker receives, and is never
 after `stop_by`. A renewal that arrives after `granted_until` is refused.
 
-Usually `lease_until` equals `granted_until`. But in a sequence, the next task must not start while the worker is still
-stopping this one. There, even refused renewals extend `lease_until` beyond `stop_by`, so that the task stays RUNNING.
+Usually `lease_until` equals `granted_until`. But a task with a key or a deadline must not end while its worker is still
+stopping it (`TaskRow.keeps_place`). For such a task, even refused renewals extend `lease_until` beyond `stop_by`.
 """
 
 from collections import Counter
@@ -42,7 +42,7 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
         row, attempt_id = _renewable(tx, tasks, item.ref), item.ref.attempt_id
         if row is None:
             refused_row = tasks.rows.get(item.ref.task_id)
-            _keep_running_in_sequence(ledger, refused_row, item.ref)
+            _keep_place(ledger, refused_row, item.ref)
             # If the task is UNKNOWN, its inquiry is put off, because the attempt is evidently still running.
             inquiry_rows.restart_wait(tx, refused_row, item.ref, is_running=True)
             results.append(replace(tasks.refusal(item.ref), may_continue=attempt_id in may_continue))
@@ -67,16 +67,16 @@ def _renewable(tx: Tx, tasks: LockedTasks, ref: AttemptRef) -> TaskRow | None:
     return row if row is not None and row.granted_until > tx.now_us else None
 
 
-def _keep_running_in_sequence(ledger: Ledger, row: TaskRow | None, ref: AttemptRef) -> None:
-    """Keeps a task RUNNING after a stop request, because nothing in its sequence may start beside it."""
-    if row is not None and row.sequence_key is not None and row.is_held_by(ref, TaskState.RUNNING):
+def _keep_place(ledger: Ledger, row: TaskRow | None, ref: AttemptRef) -> None:
+    """Keeps a task RUNNING after a refused renewal, if it must not end before its code has stopped."""
+    if row is not None and row.keeps_place and row.is_held_by(ref, TaskState.RUNNING):
         ledger.note(row, changes={"lease_until": lease_end(row, ledger.tx.now_us)})
 
 
 def lease_end(row: TaskRow, now_us: int) -> int:
-    """Returns when a lease granted now ends. Only in a sequence can that be after the attempt should have ended."""
+    """Returns when a lease granted now ends. That is after `stop_by` only if the task keeps its place."""
     end = now_us + settings.ORBIT.lease_ms * US_PER_MS
-    return min(end, row.stop_by) if row.sequence_key is None else end
+    return end if row.keeps_place else min(end, row.stop_by)
 
 
 def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str]) -> set[str]:

@@ -37,9 +37,7 @@ class Limits:
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
     is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
-    capped_queues: set[str] = field(default_factory=set)  # they or their application have a `max_running`
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
-    capped_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key) with a `max_running`
     has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
 
     @property
@@ -54,10 +52,6 @@ class Limits:
     def is_limited(self, task: TaskRow) -> bool:
         """Whether starts are scarce for the task, because of the claim's limits or those of its fairness key."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
-
-    def is_capped(self, task: TaskRow) -> bool:
-        """Whether the task counts against a `max_running`, however many permits are free."""
-        return task.queue_id in self.capped_queues or (task.queue_id, task.fairness_key) in self.capped_keys
 
 
 @dataclass(slots=True)
@@ -201,8 +195,6 @@ def _add_queue(
             return EmptyReason.START_RATE
     capacity.by_queue[row.queue_id] = free
     capacity.weights[row.queue_id] = row.weight
-    if queue.max_running is not None or row.application.max_running is not None:
-        capacity.limits.capped_queues.add(row.queue_id)
     if row.has_fairness_keys:
         capacity.fairness.queues.add(row.queue_id)
     return None

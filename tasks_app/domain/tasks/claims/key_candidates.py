@@ -223,10 +223,8 @@ def _read_tasks(
 
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
-    """Records which of the keys have limits or are near them, and when the next closed key opens."""
+    """Records which of the keys are near their limits, and when the next closed key opens."""
     for backlog in first.backlogs:
-        if backlog.gate.max_running is not None:
-            capacity.limits.capped_keys.add((queue_id, backlog.key))
         if is_scarce(backlog.gate, capacity.remaining):
             capacity.limits.scarce_keys.add((queue_id, backlog.key))
     if first.next_opens_at is not None:

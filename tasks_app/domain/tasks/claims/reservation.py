@@ -46,7 +46,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
     """
     # The first column is the database's time. SQLite has no expression for it, and gets a 0.
     columns = (
-        f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, unique_key IS NOT NULL, payload, payload_version,"
+        f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
         " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
     )
@@ -85,10 +85,9 @@ def _send_with_credential(
 
 
 def _offer_from(row: Sequence[Any]) -> Offer:
-    _, *task_columns, is_unique, payload, payload_version, resource_key, traceparent, parent_queue_id = row
+    _, *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
     task = from_columns(task_columns)
-    has_key = bool(is_unique) or resource_key is not None
-    return Offer(task, payload, payload_version, resource_key, traceparent, parent_queue_id, is_exclusive=has_key)
+    return Offer(task, payload, payload_version, resource_key, traceparent, parent_queue_id)
 
 
 class ResourcePermits:
@@ -181,8 +180,8 @@ def _waiting_for_other_runs(tx: Tx, offers: Sequence[Offer]) -> set[str]:
     """Returns the tasks that must wait for an earlier run, or for a task that has borrowed their unique key."""
     waiting = late_attempts.waiting_for_earlier_run(tx, [offer.task for offer in offers])
     # A task in a sequence may have lent its unique key to the replay of an earlier, failed task. It must then wait for
-    # that replay. Every task with a unique key is `is_exclusive`, so the others need no check.
-    may_lend_key = [offer.task.task_id for offer in offers if offer.is_exclusive and offer.task.sequence_key]
+    # that replay.
+    may_lend_key = [offer.task.task_id for offer in offers if offer.task.unique_key and offer.task.sequence_key]
     return waiting | borrowed_keys.lenders_that_must_wait(may_lend_key)
 
 
@@ -193,9 +192,7 @@ def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> Non
 
 
 def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
-    """Notes in the offer whether its task counts against a `max_running`, and whether few starts are left for it."""
-    if capacity.limits.is_capped(offer.task):
-        offer = replace(offer, is_exclusive=True)
+    """Notes in the offer whether few starts are left for its task."""
     if capacity.limits.is_limited(offer.task):
         offer = replace(offer, is_limited=True)
     return offer

@@ -111,7 +111,6 @@ class Offer:
     traceparent: str | None
     parent_queue_id: str | None = None  # None without a parent, or if the parent was deleted
     is_limited: bool = False  # it takes a scarce permit, which another worker may be waiting for
-    is_exclusive: bool = False  # a `max_running`, a resource key or a unique key restricts what may run beside it
 
 
 @dataclass(frozen=True, slots=True)

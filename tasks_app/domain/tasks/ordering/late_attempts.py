@@ -4,7 +4,7 @@ The worker keeps renewing such a *late attempt*, and sends `finish` when it has 
 `note_renewals` moves the attempt's `runs_until` a lease period ahead for each. Until then, the attempt is *reported* as
 running. That has two effects (docs/internals/decisions/sequences.md):
 
-- A claim postpones the retry or replay of a Celery task or of a task in a sequence (`waiting_for_earlier_run`).
+- A claim postpones the retry or replay of a Celery task, or of one with a key or sequence (`waiting_for_earlier_run`).
 - A task in a sequence keeps its place, so that the next one does not start (`with_reported_run`).
 
 Most late attempts must stop at once. A Celery task may continue if nothing would repeat or reconcile its work
@@ -20,7 +20,6 @@ from django.db.models import F
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us
-from tasks_app.domain.limits import key_gates, queue_limits
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.instants import US_PER_MS, to_datetime
 from tasks_app.models import Attempt, Handler
@@ -55,13 +54,12 @@ def note_renewals(tx: Tx, rows: Mapping[str, TaskRow], refused: Sequence[Attempt
     lease_end = tx.now_us + settings.ORBIT.lease_ms * US_PER_MS
     Attempt.objects.filter(pk__in=[attempt.pk for attempt in running]).update(runs_until=lease_end)
 
-    # An attempt may continue only if nothing else would do its work or take its place: no inquiry, no retry (the task
-    # would be WAITING), no replay, and no other task under a `max_running`.
+    # An attempt may continue only if nothing else would do its work: no inquiry, no retry (the task would be WAITING)
+    # and no replay.
     not_reconciled = [task_by_attempt[attempt.pk] for attempt in running if not _can_be_reconciled(attempt)]
     celery_tasks = _plain_celery_tasks(not_reconciled)
-    not_repeated = [row for row in celery_tasks if row.state not in WAITING and row.replayed_as is None]
-    may_continue = _without_max_running(tx, not_repeated)
-    return {attempt.pk for attempt in running if attempt.task_id in may_continue}
+    not_repeated = {row.task_id for row in celery_tasks if row.state not in WAITING and row.replayed_as is None}
+    return {attempt.pk for attempt in running if attempt.task_id in not_repeated}
 
 
 def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
@@ -71,9 +69,9 @@ def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
 def _follows_late_attempts(task: TaskRow) -> bool:
     """Whether to record that a late attempt still runs.
 
-    A task that is safe to repeat needs no such record, unless it is UNKNOWN or belongs to a sequence.
+    A task that is safe to repeat needs no such record, unless it is UNKNOWN or keeps its place.
     """
-    return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.sequence_key is not None
+    return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.keeps_place
 
 
 def ended_statement(attempt_id: str) -> Query:
@@ -88,11 +86,11 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks that must not start yet, because an earlier run of their work may still go on.
 
     For a retry, that run is the task's own lost attempt. For a replay, it is the lost attempt of the original. Only
-    Celery tasks and the tasks of sequences are checked.
+    Celery tasks and those that exclude others are checked.
     """
     repeated = [task for task in tasks if task.losses or task.replayed_from]
-    in_sequences = [task for task in repeated if task.sequence_key is not None]
-    return _with_unfinished_celery_run(tx, _plain_celery_tasks(repeated)) | with_reported_run(tx, in_sequences)
+    exclusive = [task for task in repeated if task.excludes_others]
+    return _with_unfinished_celery_run(tx, _plain_celery_tasks(repeated)) | with_reported_run(tx, exclusive)
 
 
 def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
@@ -182,20 +180,3 @@ def _plain_celery_tasks(tasks: Sequence[TaskRow]) -> list[TaskRow]:
     handlers = Handler.objects.filter(pk__in={task.handler_ref for task in unsafe})
     of_celery = set(handlers.filter(handler_version=celery_calls.VERSION).values_list("pk", flat=True))
     return [task for task in unsafe if task.handler_ref in of_celery]
-
-
-def _without_max_running(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks to which no `max_running` applies. One may have been set since their claim."""
-    if not tasks:
-        return set()
-    query = queue_limits.of_tasks_query(tx, [task.task_id for task in tasks])
-    uncapped_ids: set[str] = set()
-    for queue_id, limits in queue_limits.by_queue(tx, tx.rows(*query)).items():
-        if limits.queue.max_running is not None or limits.application.max_running is not None:
-            continue
-        in_queue = [task for task in tasks if task.queue_id == queue_id]
-        keys = {task.fairness_key for task in in_queue if task.fairness_key is not None}
-        gates = key_gates.read(tx, queue_id, keys) if keys and limits.has_key_limits else {}
-        capped = {key for key, gate in gates.items() if gate.max_running is not None}
-        uncapped_ids.update(task.task_id for task in in_queue if task.fairness_key not in capped)
-    return uncapped_ids

@@ -70,6 +70,25 @@ class TaskRow:
     tags: str | None = None  # all tags, encoded as one text
     sequence_key: str | None = None
     sequence_continues: bool | None = None  # whether its sequence continues if it fails
+    unique_key: str | None = None
+
+    @property
+    def has_exclusive_key(self) -> bool:
+        """Whether it has a key that forbids other tasks to run beside it."""
+        return self.resource_ref is not None or self.unique_key is not None
+
+    @property
+    def excludes_others(self) -> bool:
+        """Whether a key or a sequence makes other tasks wait until its code has stopped."""
+        return self.has_exclusive_key or self.sequence_key is not None
+
+    @property
+    def keeps_place(self) -> bool:
+        """Whether it stays RUNNING after `stop_by`, for as long as its worker reports that its code runs.
+
+        Otherwise another task would start beside it, or it would be EXPIRED while it may still succeed.
+        """
+        return self.excludes_others or self.is_past_deadline(self.stop_by)
 
     @property
     def attempt_timeout_at(self) -> int | None:
@@ -87,11 +106,10 @@ class TaskRow:
     def granted_until(self) -> int:
         """Until when the worker may go on with the attempt.
 
-        In a sequence, `lease_until` can be later than `stop_by`. That keeps the task RUNNING, and the next one waiting,
-        while its worker is still stopping it.
+        If the task `keeps_place`, `lease_until` can be later than `stop_by`, while its worker is still stopping it.
         """
         lease_until = self.lease_until or 0
-        lease_may_pass_limits = self.state is TaskState.RUNNING and self.sequence_key is not None
+        lease_may_pass_limits = self.state is TaskState.RUNNING and self.keeps_place
         return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
 
     def is_past_deadline(self, now_us: int) -> bool:

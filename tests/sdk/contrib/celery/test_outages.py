@@ -131,8 +131,9 @@ def start_holding(driver, name, call="plain.s()"):
 def test_nothing_overlaps_a_task_that_has_lost_its_lease(driver, proxy):
     pids = {name: start_holding(driver, name) for name in ("retried", "replayed")}
     driver("limit_key('retried', 1)")
-    first = start_holding(driver, "first", "capped.s()")
-    driver.send("second", "capped.s()", run=[f"note_if_alive(name, {first})"])
+    driver.send("upload", "capped.s()", run=["hold(name, 'uploaded')"])
+    eventually(lambda: driver.visits("upload", "held"), SECONDS)
+    first = start_holding(driver, "first", "keyed.s()")
 
     proxy.refuse()
     proxy.cut()
@@ -142,11 +143,14 @@ def test_nothing_overlaps_a_task_that_has_lost_its_lease(driver, proxy):
     for name, pid in pids.items():
         driver.wait(f"deliveries_of({name!r}).get().worker", "")
         driver.plan(name, run=[FOREVER, f"note_if_alive(name, {pid})"])
-    driver.result("second")
+    eventually(lambda: not command_of(first), SECONDS)
+    driver.wait_in_orbit("upload", "UNKNOWN")
+    (driver.project.folder / "uploaded").touch()
+    assert (driver.result("upload"), driver.visits("upload")) == ("value", 1)  # A `max_running` does not stop it.
     assert all(map(command_of, pids.values()))
     driver("decide('retried', 'RETRY')")
     driver.result("retried")
-    assert [name for name in ("second", "retried") if driver.visits(name, "overlap")] == []
+    assert not driver.visits("retried", "overlap")
 
     driver.wait("[one.still_running for one in client().task_attempts(task_of('replayed').task_id)]", [True])
     driver("decide('replayed', 'FAILED')")

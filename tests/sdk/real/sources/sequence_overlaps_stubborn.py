@@ -68,11 +68,11 @@ CASES = {
 }
 
 
-def run(names):
-    heads = {name: CASES[name].using(sequence_key=name).enqueue(name) for name in names}
-    followers = {name: follow.using(sequence_key=name).enqueue(name) for name in names}
-    while not Path("canceled.order").exists():
+def run(names, key):
+    heads = {name: CASES[name].using(**{key: name}).enqueue(name) for name in names}
+    while not all(Path(f"{name}.order").exists() for name in names):
         time.sleep(0.05)
+    followers = {name: follow.using(**{key: name}).enqueue(name) for name in names}
     heads["canceled"].cancel()
     # The process is killed. The last task is due well after every handler has lost its slot and a lease has passed.
     followers["process"].wait(200)

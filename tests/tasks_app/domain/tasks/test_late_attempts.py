@@ -1,4 +1,4 @@
-"""A Celery task that outlives its lease exceeds no limit, and never runs beside its own retry or replay."""
+"""A Celery task that outlives its lease is not stopped by a limit, and never runs beside its own retry or replay."""
 
 from collections.abc import Callable
 
@@ -44,20 +44,18 @@ def is_offered(tenant: Tenant) -> bool:
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_every_max_running_stops_it_even_if_set_after_its_start(tenant: Tenant, limit: str) -> None:
-    f.set_key(tenant, "other", max_running=1)
-    earlier = lost(tenant, fairness_key="k")
-    assert not earlier.is_exclusive and f.renew(earlier).may_continue
-
+def test_no_max_running_stops_it(tenant: Tenant, limit: str) -> None:
     LIMITS[limit](tenant)
 
-    assert not f.renew(earlier).may_continue
-    assert lost(tenant, fairness_key="k").is_exclusive
+    offer = lost(tenant, fairness_key="k")
+
+    assert f.renew(offer).may_continue
+    assert not offer.task.has_exclusive_key
 
 
 @pytest.mark.parametrize("key", ["resource_key", "unique_key"])
 def test_a_key_makes_its_offer_exclusive(tenant: Tenant, key: str) -> None:
-    assert lost(tenant, **{key: "k"}).is_exclusive
+    assert lost(tenant, **{key: "k"}).task.has_exclusive_key
 
 
 def test_it_continues_until_something_would_repeat_it(tenant: Tenant) -> None:

@@ -15,29 +15,11 @@ from tasks_app.rules.retries import NEVER
 from tasks_app.states import TaskState as S
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.dead_letters import dismiss, replay
+from tests.support.domain.overdue import outlast_its_limit
 from tests.tasks_app import factories as f
 
 K = {"sequence_key": "k"}
 LIMITS = {"deadline": {"expires_in_ms": 1000}, "timeout": {"attempt_timeout_ms": 1000}}
-
-
-def let_pass(task, microseconds):
-    """Moves the times of a running task back."""
-    row = f.row(task)
-    times = {name: getattr(row, name) for name in ("available_at", "started_at", "lease_until", "deadline_at")}
-    f.set_columns(task, **{name: at - microseconds for name, at in times.items() if at is not None})
-
-
-def outlast_its_limit(task):
-    """The worker renews the task for two lease periods after the grace period. Returns the last answer."""
-    let_pass(task, (1000 + settings.ORBIT.finish_grace_ms) * 1000)
-    for _ in range(6):
-        f.sweep()
-        answer = f.renew(task).answer
-        if f.state(task) is S.RUNNING:
-            let_pass(task, settings.ORBIT.lease_ms * 1000 // 3)
-    f.sweep()
-    return answer
 
 
 def offered(tenant):

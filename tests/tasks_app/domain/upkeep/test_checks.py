@@ -94,8 +94,11 @@ def faults(check: str) -> str:
         ("counters", "UPDATE orbit_resource_key SET held = 0", "held is 0, but counting the tasks gives 1"),
         ("attempts", "DELETE FROM orbit_attempt", "was started 1 times, but its attempt numbers are []"),
         ("attempts", "UPDATE orbit_attempt SET fencing_token = 99", "its attempts have [99]"),
-        ("leases", "UPDATE orbit_task SET lease_until = deadline_at + 6000000", "6000 ms after its deadline"),
-        ("leases", "UPDATE orbit_task SET lease_until = started_at + 7000000", "6000 ms after its attempt time-out"),
+        (
+            "leases",
+            "UPDATE orbit_task SET lease_until = started_at + 7000000, resource_ref = NULL",
+            "6000 ms after its attempt time-out",
+        ),
         (
             "revisions",
             "DELETE FROM orbit_event WHERE type = 'ACCEPTED'",

@@ -43,8 +43,8 @@ def outlives_lease(task: Task, ctx: Context) -> bool:
     The call's own flags count too. Orbit repeats a call by the options that it was sent with, and a deploy may have
     changed the task's options since.
     """
-    # Once the lease is lost, Orbit may run a `repeatable` call again. It may also give the permit or the key of an
-    # `exclusive` call to another task, which must not run alongside it.
+    # Once the lease is lost, Orbit may run a `repeatable` call again. It may also give the key of an `exclusive` call
+    # to another task, which must not run alongside it.
     return is_plain(task) and not (ctx.task.repeatable or ctx.task.exclusive)
 
 

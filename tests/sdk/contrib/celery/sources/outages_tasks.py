@@ -25,6 +25,7 @@ def limit_key(name, count):
 
 
 capped = define("capped", orbit={"fairness_key": lambda: "one"})
+keyed = define("keyed", orbit={"resource_key": lambda: "one"})
 
 
 def hold(name, gate):

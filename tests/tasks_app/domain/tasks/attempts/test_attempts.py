@@ -233,8 +233,8 @@ def test_the_first_lease_reaches_no_further_than_time_out_and_grace(tenant: Tena
 
 
 def test_the_first_lease_reaches_no_further_than_the_deadline_and_grace(tenant: Tenant):
-    task = f.row(f.running(tenant, expires_in_ms=10_000))
-    assert task.lease_until == task.deadline_at + GRACE_US
+    offer = f.reserved(tenant, expires_in_ms=10_000)
+    assert f.start(tenant, offer).lease_until == f.row(offer).deadline_at + GRACE_US
 
 
 def test_a_renewal_gives_a_whole_lease_from_now(running: Offer):

@@ -6,7 +6,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from django.db import transaction
 
 from orbit_sdk import SubmitTask, Worker
 from tests.support.waiting import eventually
@@ -56,11 +55,6 @@ def in_a_thread(ctx, work):
         return pool.submit(in_sequence, ctx, work).result()
 
 
-def in_a_transaction(ctx, work):
-    with transaction.atomic():
-        return in_sequence(ctx, work)
-
-
 @pytest.fixture
 def deploy(orbit, queue, caplog):
     """Replaces the worker during the first step of a task that has no retries. Returns who ran each step."""
@@ -105,9 +99,9 @@ def test_another_worker_continues_after_the_current_step_without_a_retry(deploy,
 
 @pytest.mark.parametrize(
     ("function", "options"),
-    [(inside_a_once_step, {}), (in_a_thread, {}), (in_a_transaction, {}), (in_sequence, {"resource_key": "hand-back"})],
+    [(inside_a_once_step, {}), (in_a_thread, {}), (in_sequence, {"resource_key": "hand-back"})],
 )
-def test_a_task_that_a_wait_would_harm_stays_with_its_worker(deploy, database, function, options):
+def test_a_task_that_a_wait_would_harm_stays_with_its_worker(deploy, function, options):
     assert deploy(function, **options) == ["old a", "old b", "old c"]
 
 

@@ -38,6 +38,8 @@ _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled b
 _thread = threading.local()  # Its attribute `connections` is the thread's `_ThreadConnections`.
 # Inside `borrowed_connections`, the number of atomic blocks that its caller had open, by alias.
 _borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
+# The aliases on which that caller was in a transaction of any kind.
+_borrowed_transactions: ContextVar[frozenset[str]] = ContextVar("orbit_borrowed_transactions", default=frozenset())
 _known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
 _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
 
@@ -66,18 +68,18 @@ def borrowed_connections() -> Iterator[None]:
     _watch_new_connections()
     callers_connections = connections.all(initialized_only=True)
     depths = {connection.alias: len(open_blocks(connection)) for connection in callers_connections}
-    in_transaction = {connection.alias for connection in callers_connections if _is_in_transaction(connection)}
+    in_transaction = frozenset(connection.alias for connection in callers_connections if _is_in_transaction(connection))
     reset_token = _borrowed.set(depths)
+    transactions_token = _borrowed_transactions.set(in_transaction)
     try:
         yield
     finally:
         _borrowed.reset(reset_token)
+        _borrowed_transactions.reset(transactions_token)
         for connection in connections.all(initialized_only=True):
             with errors_printed(f"resetting the database connection {connection.alias!r}"):
                 _leave_atomic_blocks(connection, depths.get(connection.alias, 0))
-                began_in_autocommit = connection.alias not in in_transaction and connection.settings_dict["AUTOCOMMIT"]
-                # The block has begun a transaction without `atomic`, such as by turning autocommit off.
-                if began_in_autocommit and _is_in_transaction(connection):
+                if _has_left_autocommit(connection, in_transaction):
                     connection.rollback()
                     connection.set_autocommit(True)
                     logger.warning(_LEFT_OPEN, connection.alias)
@@ -87,6 +89,24 @@ def borrowed_blocks(alias: str) -> int | None:
     """Return how many atomic blocks the caller of `borrowed_connections` has open on a database. None in a worker."""
     depths = _borrowed.get()
     return None if depths is None else depths.get(alias, 0)
+
+
+def has_own_transaction() -> bool:
+    """Whether the running task has a transaction open in this thread. One that it has borrowed does not count."""
+    connections = _connections()
+    if connections is None:
+        return False
+    for connection in connections.all(initialized_only=True):
+        has_own_block = len(open_blocks(connection)) > (borrowed_blocks(connection.alias) or 0)
+        if has_own_block or _has_left_autocommit(connection, _borrowed_transactions.get()):
+            return True
+    return False
+
+
+def _has_left_autocommit(connection: Any, borrowed_transactions: frozenset[str]) -> bool:
+    """Whether the task has begun a transaction, even without `atomic`, such as by turning autocommit off."""
+    began_in_autocommit = connection.alias not in borrowed_transactions and connection.settings_dict["AUTOCOMMIT"]
+    return began_in_autocommit and _is_in_transaction(connection)
 
 
 def _leave_atomic_blocks(connection: Any, depth: int) -> None:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 import threading
 import time
 from collections import Counter
@@ -37,6 +36,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import SIGNAL_PREFIX
+from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.outcomes import (
     Cancelled,
     ChildFailed,
@@ -103,6 +103,8 @@ class Steps:
         self.done = self._journal.done  # the values of the task's records, by name
         self._report = report
         self.in_coroutine = in_coroutine
+        # Whether middleware has opened a transaction around an async task, in a thread that the task cannot see.
+        self.has_outer_transaction = False
         self._numbers = numbers  # The Python types to which JSON numbers are decoded.
         # What the task waits for, once it is suspended. `Context` reads it to notice a task that caught `Suspended`.
         self.wait = self._waits.pending
@@ -225,6 +227,17 @@ class Steps:
                 f"{name!r} cannot be used inside a step with once=True: move it before or after that step"
             )
 
+    def _refuse_in_transaction(self, name: str, *other_records: str) -> None:
+        """Raise ConfigError inside a transaction of the task, unless an earlier attempt has recorded the operation.
+
+        A wait or an error would roll back the writes of steps that are recorded as done.
+        """
+        is_recorded = any(record in self.done for record in (name, *other_records))
+        if not is_recorded and (self.has_outer_transaction or has_own_transaction()):
+            problem = "whose rollback would undo steps that count as done"
+            advice = "open the transaction in a step's function, not around the step or in middleware"
+            raise ConfigError(f"{name!r} cannot be used inside transaction.atomic(), {problem}: {advice}")
+
     def step(
         self,
         name: str,
@@ -269,6 +282,7 @@ class Steps:
         if name in self.done:
             result = self._journal.result_of(name)
         else:
+            self._refuse_in_transaction(name)
             try:
                 if once:
                     result = yield from self._run_once_step(name, call, store, refused, reconcile)
@@ -339,7 +353,7 @@ class Steps:
             enclosing = other_steps.pop(enclosing, None)
         # A coroutine handler can be cancelled from a branch, but an exception in another thread might not reach it.
         can_stop_handler = self.in_coroutine or not self._is_in_branch()
-        return can_stop_handler and not other_steps and not _is_in_transaction()
+        return can_stop_handler and not other_steps
 
     def _is_inside_once_step(self) -> bool:
         return _inside_once.get() is self
@@ -443,6 +457,7 @@ class Steps:
     def sleep(self, name: str, seconds: float) -> Work:
         """Wait for `seconds`, and suspend the task unless that is very short. See `Context.sleep`."""
         self._use_outside_once_step(name)
+        self._refuse_in_transaction(name)
         yield from self.move_on(is_sleep=True)
         yield from self._waits.sleep(name, seconds, self._pause)
 
@@ -455,6 +470,7 @@ class Steps:
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
         self.use(step_codec.timeout_name(name))  # No step may take the name of this wait's second record.
+        self._refuse_in_transaction(name, *map(step_codec.signal_name, signals))
         yield from self.move_on()
         return (yield from self._signals.wait(name, signals, scope, seconds))
 
@@ -462,6 +478,7 @@ class Steps:
         """Return the outcomes of the children, in order. See `Context.gather`."""
         self._use_outside_once_step(gather.name)
         self.use(step_codec.outcomes_name(gather.name))  # No step may take the name of this gather's second record.
+        self._refuse_in_transaction(gather.name)
         yield from self.move_on()
         return (yield from self._gathers.run(gather))
 
@@ -472,17 +489,6 @@ class Steps:
     def record(self, name: str, result: Any) -> Work:
         """Record a result, and return it as later attempts will see it. See `Journal.record`."""
         return self._journal.record(name, result)
-
-
-def _is_in_transaction() -> bool:
-    """Whether this thread is in a Django transaction.
-
-    A hand-back would roll it back, and so undo the queries of steps that are already recorded as done.
-    """
-    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
-        return False
-    connections = sys.modules["django.db"].connections.all(initialized_only=True)
-    return any(connection.in_atomic_block for connection in connections)
 
 
 def perform(action: Future[Any] | Call) -> Any:

@@ -1,7 +1,6 @@
 """Defines the context that a Django task receives with `takes_context=True`.
 
-It forwards to the worker's `Context`, and adds two things for Django: a warning about steps and waits inside
-`transaction.atomic()`, and a thread for the blocking steps of an async task.
+It forwards to the worker's `Context`, and adds a thread for the blocking steps of an async task.
 """
 
 import inspect
@@ -11,19 +10,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
-from django.db import connections
 
 from orbit_sdk.contrib.django.compat import TaskContext
 from orbit_sdk.contrib.django.defining.tenants import tenant_in
-from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.workflows.step_options import StepRunner
-
-_WAITS = ("sleep", "wait_for", "wait_for_any", "gather")  # the methods of `Context` that can suspend the task
-_IN_TRANSACTION = (
-    "%s is inside transaction.atomic(). A wait rolls that block back, and a rollback does not undo a recorded step. "
-    "Open the transaction inside the step's function instead."
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,15 +22,12 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
     """Django's `TaskContext`, with every public attribute of the worker's `Context`, such as `progress` and `step`."""
 
     _context: Context = field(repr=False)
-    _outer_blocks: int = field(default=0, repr=False)  # the atomic blocks around the task, such as those of a test
 
     if not TYPE_CHECKING:  # A type checker would accept every misspelled attribute.
 
         def __getattr__(self, name: str) -> Any:
             if name.startswith("_"):
                 raise AttributeError(name)
-            if name in _WAITS:
-                self._warn_if_in_transaction(f"{name}()")
             return getattr(self._context, name)
 
     def __dir__(self) -> list[str]:
@@ -60,23 +48,11 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
     def _run_step(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call `step`, a method of the worker's context, with the additions for Django."""
-        self._warn_if_in_transaction(f"The step {name!r}")
         # `AttemptState` gives access to the context's private state. In an async task, `adapt_steps` makes the worker
         # pass each step's function through the wrapper.
         if AttemptState(self._context).steps.in_coroutine:
             AttemptState(self._context).adapt_steps(_outside_event_loop)
         return step(name, *args, **kwargs)
-
-    def _warn_if_in_transaction(self, what: str) -> None:
-        # `has_steps` means that the task was declared with `steps=True`. In any other task, a step or wait raises
-        # ConfigError, so no warning is needed.
-        if AttemptState(self._context).has_steps and open_atomic_blocks() > self._outer_blocks:
-            self._context.log.warning(_IN_TRANSACTION, what)
-
-
-def open_atomic_blocks() -> int:
-    """Count this thread's open `transaction.atomic()` blocks, in all databases."""
-    return sum(len(open_blocks(connection)) for connection in connections.all(initialized_only=True))
 
 
 def _outside_event_loop(function: Callable[..., object]) -> Callable[..., object]:

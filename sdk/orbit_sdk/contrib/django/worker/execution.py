@@ -29,7 +29,7 @@ from orbit_sdk.contrib.django import compat, signals
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask, TaskResultStatus, task_backends
 from orbit_sdk.contrib.django.defining import tenant_activation
 from orbit_sdk.contrib.django.defining.arguments import types_of
-from orbit_sdk.contrib.django.defining.context import OrbitTaskContext, open_atomic_blocks
+from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, options_of, retry_on_applies_on_request
 from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, known_task, read_payload
 from orbit_sdk.contrib.django.defining.task import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
@@ -61,6 +61,7 @@ from orbit_sdk.tasks.execution import (
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.retry_forecast import will_be_retried
+from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
@@ -254,10 +255,7 @@ def _call_task(
     task: DjangoTask, options: TaskOptions, middleware: list[Middleware], result: OrbitTaskResult, ctx: Context
 ) -> Any:
     """Call the task's function inside its middleware, and return the value in the form in which it is stored."""
-    # The context warns if a task runs a step inside `transaction.atomic()`. It ignores the blocks that are open before
-    # the task begins, such as the transaction of a test.
-    outer_blocks = open_atomic_blocks() if options.steps else 0
-    context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
+    context = OrbitTaskContext(task_result=result, _context=ctx)
     if options.steps:
         AttemptState(ctx).convert_step_values(DjangoStepValues)
     else:
@@ -278,6 +276,7 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
     state = AttemptState(ctx)
     if state.has_steps:
         state.steps.in_coroutine = True
+        state.steps.has_outer_transaction = has_own_transaction()
     has_timeout = ctx.task.attempt_timeout_ms is not None  # The task's options lack a timeout that `using()` has set.
 
     async def call() -> object:

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import re
 from contextlib import contextmanager
 from datetime import timedelta
 from types import SimpleNamespace
@@ -407,17 +406,13 @@ def mixes_steps_and_transactions(context):
     context.step("right", transaction.atomic(charge), 1)
     with transaction.atomic():
         context.step("wrong", charge, 2)
-        context.sleep("pause", 0)
 
 
-def test_a_step_or_a_wait_inside_a_transaction_logs_a_warning(either, caplog):
-    result = either.run(task(takes_context=True, steps=True)(mixes_steps_and_transactions).enqueue())
+def test_a_step_can_open_a_transaction_but_cannot_run_inside_one(either):
+    result = either.run(task(takes_context=True, steps=True, retry=1)(mixes_steps_and_transactions).enqueue())
 
-    assert result.status == "SUCCESSFUL"
-    assert re.findall(r"(The step '\w+'|sleep\(\)) is inside transaction", caplog.text) == [
-        "The step 'wrong'",
-        "sleep()",
-    ]
+    assert result.status == "FAILED"
+    assert "'wrong' cannot be used inside transaction.atomic()" in result.errors[-1].traceback
 
 
 def fail_once(name):

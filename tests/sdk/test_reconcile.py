@@ -30,7 +30,9 @@ def not_found(order):
 @pytest.mark.parametrize("in_step", [False, True])
 def test_not_done_counts_after_five_minutes_and_three_times(orbit, worker, in_step):
     if in_step:
-        worker.handler("h", steps=True)(lambda ctx, order: ctx.step("s", time_out, 7, once=True, reconcile=not_found))
+        worker.handler("h", steps=True)(
+            lambda ctx, order: ctx.using(once=True, reconcile=not_found).step("s", time_out, 7)
+        )
     else:
         worker.handler("h", reconcile=lambda ctx, order: NotDone())(time_out)
     task_id = orbit.submit_task("k", SubmitTask("q", "h", 7)).task_id
@@ -76,7 +78,7 @@ def is_charged(*args):
 
 
 @pytest.mark.parametrize(
-    "function", [time_out, lambda ctx, order: ctx.step("s", time_out, once=True, reconcile=is_charged)]
+    "function", [time_out, lambda ctx, order: ctx.using(once=True, reconcile=is_charged).step("s", time_out)]
 )
 def test_a_wrong_answer_is_logged_in_one_line(orbit, worker, caplog, function):
     worker.handler("charge", steps=True, reconcile=is_charged)(function)
@@ -129,7 +131,7 @@ def test_wrong_options_of_a_handler_are_refused(worker, options, message):
 def test_wrong_options_of_a_step_are_refused_before_it_begins(args, options, message):
     options = {"once": True, "reconcile": not_found} | options
 
-    run = run_handler(lambda ctx, payload: ctx.step("s", time_out, *args, **options), None)
+    run = run_handler(lambda ctx, payload: ctx.using(**options).step("s", time_out, *args), None)
 
     assert (run.outcome, run.error.code) == ("FAILED", "ConfigError")
     assert message in run.error.message
@@ -141,7 +143,9 @@ def test_wrong_options_of_a_step_are_refused_before_it_begins(args, options, mes
 def test_a_function_receives_its_own_keywords_that_have_the_names_of_options(function):
     given = {"atomic": True, "reconcile": True, "reconcile_after": "Monday"}
 
-    assert run_handler(lambda ctx, payload: ctx.step("s", function, once=True, **given), None).result == given
+    run = run_handler(lambda ctx, payload: ctx.using(once=True).step("s", function, **given), None)
+
+    assert run.result == given
 
 
 @pytest.mark.parametrize("path", ["json:dumps", "os:getcwd", "not_imported:find", f"{__name__}:renamed"])

@@ -1,4 +1,4 @@
-"""The options of a step, given with `using()` or among the function's keyword arguments."""
+"""The options of a step, and keyword arguments that have their names."""
 
 import pytest
 
@@ -51,22 +51,10 @@ def test_using_refuses_an_option_that_would_have_no_effect(options, message):
     assert (run.outcome, message in run.error.message) == ("FAILED", True)
 
 
-def test_a_function_with_kwargs_receives_its_own_reconcile_with_a_warning(caplog):
-    def own(**given):
-        return given["reconcile"](given["reconcile_after"])
+@pytest.mark.parametrize("keyword", [{"atomic": True}, {"reconcile": find}, {"reconcile_after": 5}])
+@pytest.mark.parametrize("function", [dict, lambda: 1, lambda atomic=None, reconcile=None, reconcile_after=None: 1])
+def test_step_refuses_an_option_of_using_whatever_its_function_accepts(keyword, function):
+    run = run_handler(lambda ctx, payload: ctx.step("s", function, **keyword), None)
 
-    run = run_handler(lambda ctx, payload: ctx.step("pay", own, once=True, reconcile=abs, reconcile_after=-2), None)
-
-    assert (run.outcome, run.result) == ("SUCCEEDED", 2)
-    assert "'pay' runs without the option reconcile" in caplog.text
-
-
-@pytest.mark.parametrize("keyword", [{"atomic": True}, {"reconcile": print}, {"reconcile": "shop.find"}])
-def test_a_keyword_that_the_function_takes_for_itself_is_reported(keyword, caplog):
-    def own(atomic=None, reconcile=None):
-        return bool(atomic or reconcile)
-
-    assert run_handler(lambda ctx, payload: ctx.using().step("s", own, **keyword), None).result is True
-    assert "using(" not in caplog.text
-    assert run_handler(lambda ctx, payload: ctx.step("s", own, **keyword), None).result is True
-    assert "using(" in caplog.text
+    assert (run.outcome, run.steps) == ("FAILED", {})
+    assert f"write using({next(iter(keyword))}=...).step(...)" in run.error.message

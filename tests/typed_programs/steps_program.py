@@ -41,13 +41,11 @@ def in_a_django_task(context: TaskContext) -> str:
     context.step("a", max, 1, 2)
     context.step("a", ship, {"grams": 1})
     context.step("a", ship, {"grams": 1}, once=True)
-    context.step("a", migrate, "b", atomic=False)
     context.step("a", log, "b", "c", d=1, once=True)
     context.step("a", charge, 1, 2, once=True, refused=(KeyError, ValueError))
-    context.step("a", charge, 1, once=True, reconcile=find_charge, reconcile_after=60)
-    context.step("a", charge, 1, note="b", atomic=True)
+    context.step("a", charge, 1, note="b", atomic=True)  # mistake
     context.step("a", charge, 1, 2, note="b", once=True)
-    context.step("a", charge, order_id=1, atomic="default")
+    context.step("a", charge, order_id=1, once=True)
     context.step("a", book, 1, ["b"], "c", nights=2, once=True)
     context.step("a", book, 1, [None], "c", 2, note="d", once=True)
     context.step("a", book, 1, ["b"], "c", 2, 3, note="d", once=True)
@@ -58,7 +56,7 @@ def in_a_django_task(context: TaskContext) -> str:
     context.step("a", charge, 1, 2, True)  # mistake
     context.step("a", charge, "1", once=True)  # mistake
     context.step("a", charge, once=True)  # mistake
-    context.step("a", charge, 1, note=2, atomic=True)  # mistake
+    context.step("a", charge, 1, note=2, once=True)  # mistake
     context.step("a", charge, 1, onec=True)  # mistake
     context.step("a", charge, 1, once="yes")  # mistake
     context.step("a", charge, 1, once=True, refused=("declined",))  # mistake

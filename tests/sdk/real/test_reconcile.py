@@ -115,7 +115,9 @@ def test_a_step_is_reconciled_with_its_original_arguments_without_running_the_ta
     @worker.handler("charge", steps=True)
     def checkout(ctx, order):
         references.append(secrets.token_hex())
-        return repr(ctx.step("pay", time_out, references[-1], amount=Decimal("1.50"), once=True, reconcile=find_charge))
+        return repr(
+            ctx.using(once=True, reconcile=find_charge).step("pay", time_out, references[-1], amount=Decimal("1.50"))
+        )
 
     task = run(retry=RetryPolicy.safe())
 

@@ -34,7 +34,9 @@ def find_charge() -> Done:
 
 
 def test_a_step_runs_without_its_reconcile_function_on_an_older_node(node: FakeNode, worker: Worker, caplog) -> None:
-    worker.handler("h", steps=True)(lambda ctx, payload: ctx.step("pay", lambda: 7, once=True, reconcile=find_charge))
+    worker.handler("h", steps=True)(
+        lambda ctx, payload: ctx.using(once=True, reconcile=find_charge).step("pay", lambda: 7)
+    )
     node.close_at_hello.append(4400)
     attempt = node.submit()
 

@@ -47,7 +47,7 @@ from orbit_sdk.worker.workflows.step_options import (
     StepOptions,
     StepRunner,
     exception_classes,
-    take_options,
+    refuse_options,
 )
 from orbit_sdk.worker.workflows.step_retries import StepRetry
 from orbit_sdk.worker.workflows.step_types import After, Reconcile, Refused, step_method
@@ -230,8 +230,8 @@ class Context:
 
         Raises DuplicateStep if this attempt has already used `name`, except for a step that raised an exception.
         """
-        options = take_options(name, function, kwargs, self.log.warning, once=once, refused=refused)
-        return self._step(options, name, function, *args, **kwargs)
+        refuse_options(name, kwargs)
+        return self._step(StepOptions(once, refused), name, function, *args, **kwargs)
 
     def using(
         self,

@@ -34,41 +34,35 @@ class StepMethod(Protocol):
     @overload
     def __call__(
         self, name: str, function: Callable[[*Ts], object], /, *args: *Ts,
-        once: bool = ..., refused: Refused = ..., atomic: bool | str = ..., reconcile: Reconcile = ...,
-        reconcile_after: After = ...,
+        once: bool = ..., refused: Refused = ...,
     ) -> Any: ...
     @overload
     def __call__(
         self, name: str, function: Callable[P, object], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., atomic: bool | str = ..., reconcile: Reconcile = ...,
-        reconcile_after: After = ..., *args: P.args, **kwargs: P.kwargs,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
     ) -> Any: ...
     @overload
     def __call__(
         self, name: str, function: Callable[Concatenate[A, P], object], a: Arg[A], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., atomic: bool | str = ..., reconcile: Reconcile = ...,
-        reconcile_after: After = ..., *args: P.args, **kwargs: P.kwargs,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
     ) -> Any: ...
     @overload
     def __call__(
         self, name: str, function: Callable[Concatenate[A, B, P], object],
         a: Arg[A], b: Arg[B], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., atomic: bool | str = ..., reconcile: Reconcile = ...,
-        reconcile_after: After = ..., *args: P.args, **kwargs: P.kwargs,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
     ) -> Any: ...
     @overload
     def __call__(
         self, name: str, function: Callable[Concatenate[A, B, C, P], object],
         a: Arg[A], b: Arg[B], c: Arg[C], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., atomic: bool | str = ..., reconcile: Reconcile = ...,
-        reconcile_after: After = ..., *args: P.args, **kwargs: P.kwargs,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
     ) -> Any: ...
     @overload
     def __call__(
         self, name: str, function: Callable[Concatenate[A, B, C, D, P], object],
         a: Arg[A], b: Arg[B], c: Arg[C], d: Arg[D], _: Never = ..., /,
-        once: bool = ..., refused: Refused = ..., atomic: bool | str = ..., reconcile: Reconcile = ...,
-        reconcile_after: After = ..., *args: P.args, **kwargs: P.kwargs,
+        once: bool = ..., refused: Refused = ..., *args: P.args, **kwargs: P.kwargs,
     ) -> Any: ...
 
     # With an option and five or more positional arguments, the arguments are not checked.
@@ -76,11 +70,6 @@ class StepMethod(Protocol):
     def __call__(  # type: ignore[overload-cannot-match]  # It matches if the function lacks the keyword.
         self, name: str, function: Callable[..., object], a: object, b: object, c: object, d: object, e: object, /,
         *args: object, once: bool, **kwargs: object,
-    ) -> Any: ...
-    @overload
-    def __call__(  # type: ignore[overload-cannot-match]  # It matches if the function lacks the keyword.
-        self, name: str, function: Callable[..., object], a: object, b: object, c: object, d: object, e: object, /,
-        *args: object, atomic: bool | str, **kwargs: object,
     ) -> Any: ...
     # fmt: on
 

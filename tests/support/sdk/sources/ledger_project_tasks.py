@@ -37,7 +37,7 @@ def credit(name):
 
 @task(steps=True, takes_context=True)
 def in_step(context, name):
-    return context.step("credit", write, name, atomic="ledger")
+    return context.using(atomic="ledger").step("credit", write, name)
 
 
 @task(atomic="ledger", process=True)

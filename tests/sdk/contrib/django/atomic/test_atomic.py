@@ -209,14 +209,6 @@ def test_a_test_can_capture_the_callbacks(django_capture_on_commit_callbacks):
 # -- Steps
 
 
-def workflow(context):
-    return [context.step(name, write, atomic=True) for name in ("debit", "credit")]
-
-
-async def async_workflow(context):
-    return [await context.step(name, write, atomic=True) for name in ("debit", "credit")]
-
-
 def workflow_with_using(context):
     return [context.using(atomic=True).step(name, lambda **given: write(**given)) for name in ("debit", "credit")]
 
@@ -226,15 +218,7 @@ async def async_workflow_with_using(context):
     return [await step for step in workflow_with_using(context)]
 
 
-def workflow_with_kwargs(context):
-    return [
-        context.step(name, lambda **given: given["atomic"] and write(), atomic=True) for name in ("debit", "credit")
-    ]
-
-
-@pytest.mark.parametrize(
-    "function", [workflow, async_workflow, workflow_with_using, async_workflow_with_using, workflow_with_kwargs]
-)
+@pytest.mark.parametrize("function", [workflow_with_using, async_workflow_with_using])
 def test_a_step_commits_once_across_crashes_and_replays_of_replays(orbit, function):
     task_id = task(steps=True, takes_context=True, retry=1)(function).enqueue().id
     for key in ("second", "third"):
@@ -249,7 +233,7 @@ def test_a_step_commits_once_across_crashes_and_replays_of_replays(orbit, functi
 
 def test_an_earlier_attempt_cannot_commit_a_step_that_has_failed_since():
     def handler(ctx, then):
-        return ctx.step("debit", write, then, atomic=True)
+        return ctx.using(atomic=True).step("debit", write, then)
 
     assert run_handler(handler, "raises", task_id=TASK_ID, attempt=2).error.code == "LookupError"
     assert run_handler(handler, "returns", task_id=TASK_ID, attempt=1).error.code == "ATTEMPT_FENCED"
@@ -259,13 +243,16 @@ def test_an_earlier_attempt_cannot_commit_a_step_that_has_failed_since():
 @pytest.mark.parametrize(
     ("use", "message"),
     [
-        (lambda ctx: ctx.step("a", write, atomic=True, once=True), "atomic cannot be combined with once"),
-        (lambda ctx: ctx.step("a", write, atomic="other"), "not in DATABASES"),
-        (lambda ctx: ctx.step("a", lambda: ctx.step("b", write), atomic=True), "inside a step with atomic=True"),
-        (transaction.atomic(lambda ctx: ctx.step("a", write, atomic=True)), "inside transaction.atomic()"),
-        (lambda ctx: ctx.step("a", write, "returns a model", atomic=True), "the model Group cannot be sent"),
+        (lambda ctx: ctx.using(atomic=True, once=True).step("a", write), "atomic cannot be combined with once"),
+        (lambda ctx: ctx.using(atomic="other").step("a", write), "not in DATABASES"),
+        (lambda ctx: ctx.using(atomic=True).step("a", lambda: ctx.step("b", write)), "inside a step with atomic=True"),
+        (transaction.atomic(lambda ctx: ctx.using(atomic=True).step("a", write)), "inside transaction.atomic()"),
+        (lambda ctx: ctx.using(atomic=True).step("a", write, "returns a model"), "the model Group cannot be sent"),
         (
-            lambda ctx: [ctx.step("a", lambda: "x" * (STEP_RESULTS_BYTES_MAX - 2)), ctx.step("b", write, atomic=True)],
+            lambda ctx: [
+                ctx.step("a", lambda: "x" * (STEP_RESULTS_BYTES_MAX - 2)),
+                ctx.using(atomic=True).step("b", write),
+            ],
             "bytes of results",
         ),
     ],

@@ -40,7 +40,7 @@ def as_task(function):
 
 
 def as_step(function):
-    return run_handler(lambda ctx, payload: ctx.step("work", lambda: function(), atomic=True), None)
+    return run_handler(lambda ctx, payload: ctx.using(atomic=True).step("work", lambda: function()), None)
 
 
 def write(name="written"):

@@ -29,7 +29,7 @@ def charge(name):
 def order(context, name):
     while name == "order-0" and not Path("backed-up").exists():  # The backup has no step of this one.
         time.sleep(0.05)
-    context.step("pay", effect, name, once=True, reconcile=find, reconcile_after=1)
+    context.using(once=True, reconcile=find, reconcile_after=1).step("pay", effect, name)
     context.gather([context.child(charge, args=(f"child-{name}",))])
     if name == "order-101":  # No backup can fall between this call and the end of the task.
         charge.enqueue(f"fee-{name}")

@@ -6,4 +6,4 @@ from orbit_sdk.contrib.django import task
 async def checkout(context):
     from shop import bank  # The process that is asked has not imported it.
 
-    return await context.step("charge", bank.charge, uuid.uuid4().hex, once=True, reconcile=bank.find)
+    return await context.using(once=True, reconcile=bank.find).step("charge", bank.charge, uuid.uuid4().hex)

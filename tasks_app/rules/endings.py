@@ -58,10 +58,11 @@ class Running:
     attempt_timeout_at: int | None
     cancel_requested: bool
     has_open_step: bool = False
-    waits: int = 0  # how many of the earlier attempts ended in a wait; those do not lengthen the backoff
+    uncounted: int = 0  # the earlier attempts that used up no retry, such as waits; they do not lengthen the backoff
     is_atomic: bool = False
     has_reconcile: bool = False  # Only an inquiry or an operator may repeat the task, even if its mode is SAFE.
     ends_with_drain: bool = False  # Its worker has stopped it in order to shut down.
+    has_made_progress: bool = False  # The attempt has completed a step, which a retry skips.
 
 
 @dataclass(frozen=True)
@@ -80,6 +81,7 @@ class Ending:
     error_code: str | None = None
     retry_at: int | None = None
     invalid: bool = False
+    is_uncounted: bool = False  # The attempt uses up no retry, so the task's `max_attempts` rises by one.
 
 
 def stop_reason(running: Running, now_us: int) -> StopReason:
@@ -132,6 +134,9 @@ def ending_of(
         return _end(TaskState.FAILED, AttemptState.FAILED, running.losses)
     if report is Report.CANCELED:
         return _canceled(running, reason, now_us, random_unit)
+    if running.has_made_progress and _is_orderly_stop(running, reason):
+        running = replace(running, max_attempts=running.max_attempts + 1)
+        return replace(_lease_ended(running, reason, now_us, max_losses, random_unit), is_uncounted=True)
     return _lease_ended(running, reason, now_us, max_losses, random_unit)
 
 
@@ -225,7 +230,7 @@ def _next_attempt_at(
         return None
     return retry_at(
         running.retry,
-        attempt_n=max(running.attempts - running.waits, 1),
+        attempt_n=max(running.attempts - running.uncounted, 1),
         now_us=now_us,
         deadline_at=running.deadline_at,
         random_unit=random_unit,

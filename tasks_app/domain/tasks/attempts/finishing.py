@@ -15,7 +15,7 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.attempts.late_reports import LateReports
 from tasks_app.domain.tasks.attempts.task_errors import error_to_store
 from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.records import inquiry_rows
+from tasks_app.domain.tasks.records import inquiry_rows, uncounted_attempts
 from tasks_app.domain.tasks.records.inquiry_rows import Declarations
 from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.workflows import waits
@@ -109,7 +109,9 @@ def _decide_ending(tx: Tx, row: TaskRow, item: FinishItem | None, declarations: 
         if _was_stopped_by_shutdown(item):
             running = replace(running, ends_with_drain=True)
     if report in _REPORTS_THAT_MAY_RETRY and _may_have_waited(row):
-        running = replace(running, waits=waits.count(tx, row.task_id))  # Waits do not lengthen a retry's backoff.
+        running = replace(running, uncounted=uncounted_attempts.count(tx, row.task_id))
+    if running.ends_with_drain:
+        running = replace(running, has_made_progress=uncounted_attempts.has_made_progress(tx, row))
 
     ending = decide(running)
     if not _is_effect_in_doubt(row, report, ending):
@@ -216,6 +218,9 @@ def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
     elif ending.retry_at is not None:
         changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
         changes |= _priority_of_retry(ledger, row)
+    if ending.is_uncounted:
+        changes["max_attempts"] = row.max_attempts + 1
+        ledger.also("UPDATE orbit_attempt SET is_uncounted = %s WHERE attempt_id = %s", [True, row.attempt_id])
     data: dict[str, Any] = {"attempt": row.attempts}
     if error.code is not None:
         data["error_code"] = error.code

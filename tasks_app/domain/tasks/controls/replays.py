@@ -33,7 +33,7 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.queries.replay_order import children_first, in_batches
-from tasks_app.domain.tasks.records import idempotency_locks
+from tasks_app.domain.tasks.records import idempotency_locks, uncounted_attempts
 from tasks_app.domain.tasks.records.origins import origin_of
 from tasks_app.domain.tasks.records.rows import TaskRow, lock, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.records.tags import with_tag
@@ -41,7 +41,6 @@ from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.submission.duplicates import find_receipt
 from tasks_app.domain.tasks.submission.registry import handler_refs
 from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept
-from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tasks.workflows.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
@@ -170,10 +169,9 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
     mode = mode_of(task.retry_mode, task.retry_on_request)
     if mode != RetryMode.NEVER:
         with reading() as tx:
-            added_by_waits = waits.count(tx, task.task_id)
-        # Each wait has raised `max_attempts` by one, so subtracting them gives the original value. The task is not
-        # locked, so the count may include later waits. The result is therefore kept at 1 or more.
-        attempts = max(task.max_attempts - added_by_waits, 1)
+            added_attempts = uncounted_attempts.count(tx, task.task_id)
+        # The task is not locked, so the count may include later attempts. The result is therefore kept at 1 or more.
+        attempts = max(task.max_attempts - added_attempts, 1)
         attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
         retry = RetryPolicy(mode, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
     unique_key = task.unique_key if payload is None else unique_key_after_edit(task.unique_key, task.payload, payload)

@@ -24,7 +24,7 @@ from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import ErrorReport, Wait, error_json
 from tasks_app.runtime.hints import Hint, HintKind
-from tasks_app.states import AttemptState, EventType, Lane, Steps, TaskState
+from tasks_app.states import EventType, Lane, Steps, TaskState
 
 # A task that restarts this often without progress is throttled, with exponential backoff between these intervals.
 IDLE_RESTARTS_FREE: Final = 5
@@ -115,22 +115,6 @@ def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
         for task_id, attempt, until in tx.rows(sql, ids)
         if until is not None and attempt == resuming[task_id].attempts and until < resuming[task_id].available_at
     }
-
-
-def count(tx: Tx, task_id: str) -> int:
-    """Returns how often the task was suspended. Each time added one to its `attempts` and `max_attempts`.
-
-    Callers subtract this number where waits must not count: in a retry's backoff, and in a replay's `max_attempts`.
-    """
-    # An attempt that reports a wait after a cancel or the deadline is WAITING too, but its task is not suspended. It
-    # writes no row in `orbit_wait`, so the condition on `number` leaves it out.
-    index = tx.dialect.force_unique_index("attempt_number_unique")
-    ((waits,),) = tx.rows(
-        f"SELECT COUNT(*) FROM orbit_attempt{index} WHERE task_id = %s AND state = %s"
-        " AND number <= (SELECT attempt FROM orbit_wait WHERE task_id = %s)",
-        [task_id, AttemptState.WAITING.value, task_id],
-    )
-    return int(waits)
 
 
 def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:

@@ -102,7 +102,6 @@ RESOURCE_LIMIT_MAX = 10_000
 
 # -- Plans
 CRON_LENGTH_MAX = cron.LENGTH_MAX
-NAMESPACE_PLANS_DEFAULT = 1000  # paused plans do not count
 NAMESPACE_PLANS_MAX = 1_000_000
 PAUSED_PLANS_MAX = 10_000  # per namespace, unless PAUSED_PLANS_PER_PLAN allows more
 PAUSED_PLANS_PER_PLAN = 10  # multiplied by the namespace's `max_plans`

@@ -20,6 +20,8 @@ from tasks_app.models.records import (
     AuditPosition,
     Event,
     EventHead,
+    FeedEntryKind,
+    FeedPruning,
     IdempotencyRecord,
     Operation,
     RetentionProgress,

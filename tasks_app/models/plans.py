@@ -39,6 +39,10 @@ class Plan(models.Model):
     removed = models.BooleanField(
         default=False, db_default=False, db_comment="whether its source has stopped declaring it"
     )
+    own_options = LongTextField(
+        null=True, db_comment="JSON: the options that do not follow its task's code; NULL: not known yet"
+    )
+    refreshed_by = IdField(null=True, db_comment="the worker that has compared its definition with the task's code")
     created_by = IdField(null=True, db_comment="the credential that created it")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")

@@ -97,6 +97,26 @@ class EventHead(models.Model):
         db_table = "orbit_event_head"
 
 
+class FeedEntryKind(models.TextChoices):
+    EVENT = "EVENT"
+    OPERATION = "OPERATION"  # a status change in the lifecycle app
+
+
+class FeedPruning(models.Model):
+    """The latest entries of one kind that retention has deleted from a namespace's feed."""
+
+    namespace = Reference(Namespace, db_comment="the namespace that the feed belongs to")
+    kind = AsciiField(max_length=9, choices=FeedEntryKind.choices, db_comment="EVENT or OPERATION")
+    position = models.BigIntegerField(default=0, db_comment="the highest position that was deleted")
+    sequenced_at = InstantField(null=True, db_comment="time of the newest deleted entry that had a position")
+    unsequenced_at = InstantField(null=True, db_comment="time of the newest deleted entry that had no position")
+
+    class Meta:
+        db_table = "orbit_feed_pruning"
+        default_permissions = ()
+        constraints = [models.UniqueConstraint(fields=["namespace", "kind"], name="feed_pruning_unique")]
+
+
 class ActorKind(models.TextChoices):
     CREDENTIAL = "CREDENTIAL", "Credential"
     USER = "USER", "User of the admin site"

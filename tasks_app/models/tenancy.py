@@ -87,11 +87,7 @@ class Namespace(models.Model):
         default=0, db_comment="under STRICT, the priority if neither task nor queue sets one"
     )
     resource_limit = models.IntegerField(default=1, db_comment="how many tasks may hold one resource key at once")
-    max_plans = models.IntegerField(
-        null=True,
-        db_default=limits.NAMESPACE_PLANS_DEFAULT,
-        db_comment="maximum number of unpaused plans; NULL: no limit",
-    )
+    max_plans = models.IntegerField(null=True, db_comment="maximum number of unpaused plans; NULL: no limit")
     # Only the operation intents of `lifecycle_app` count against this limit. Tasks do not.
     weekly_limit = models.BigIntegerField(
         null=True, db_comment="maximum usage per requester and ISO week; NULL: no limit"

@@ -366,7 +366,7 @@ def test_every_model_of_orbit_has_a_page():
     not_shown |= {"CountPart"}  # included in the counts of queues and applications
     not_shown |= {"Failure", "FailureWatch"}  # which `on_failure` tasks are still to be enqueued
     not_shown |= {"AlertChannel"}  # which alerts were sent
-    not_shown |= {"AuditPosition", "RetentionProgress", "ShortHistory"}  # the progress of retention
+    not_shown |= {"AuditPosition", "FeedPruning", "RetentionProgress", "ShortHistory"}  # the progress of retention
     not_shown |= {"DatabaseIdentity"}  # one id, which only `manage.py orbit` uses
     not_shown |= {"Inquiry"}  # on the page of its task
     not_shown |= {"StandingCancel"}  # filters of bulk cancels, whose effects are in the audit log

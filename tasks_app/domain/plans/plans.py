@@ -280,8 +280,10 @@ def lock_max_plans(namespace_id: str) -> int | None:
 
 def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
     """Raises FailedPrecondition if no further plan may run. Paused and removed plans do not count."""
+    if max_plans is None:
+        return
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False, removed=False).count()
-    if max_plans is not None and count >= max_plans:
+    if count >= max_plans:
         message = (
             f"the namespace has {count} plans that are not paused and the limit is {max_plans}; pause one, "
             "or have the operator raise max_plans"

@@ -18,7 +18,7 @@ def test_shows_and_sets_limits(tenant: Tenant) -> None:
         "policy": "AGED",
         "resource_limit": 1,
         "weekly_limit": None,
-        "max_plans": 1000,
+        "max_plans": None,
     }
     assert json_output(*words("set"), "--weekly-limit", "7") == {**members, "weekly_limit": 7}
     assert json_output(*words("set"), "--resource-limit", "2") == {**members, "weekly_limit": 7, "resource_limit": 2}

@@ -121,6 +121,14 @@ def test_permissions_are_checked_in_the_transaction(tenant: Tenant, plan: Plan):
     refusal(lambda: make(tenant, "other"), errors.Unauthenticated)
 
 
+def test_a_namespace_has_no_limit_of_plans_by_default(tenant: Tenant):
+    columns = Plan.objects.values().get(pk=make(tenant, "first").pk)
+    copies = [Plan(**{**columns, "plan_id": f"{number:032x}", "name": str(number)}) for number in range(1020)]
+    Plan.objects.bulk_create(copies)
+
+    assert make(tenant, "last").name == "last"
+
+
 def test_a_namespace_has_room_for_so_many_plans_that_are_not_paused(tenant: Tenant):
     set_namespace_limits(tenant.namespace_id, {"max_plans": 2}, actor=SYSTEM)
     first, _ = make(tenant, "one"), make(tenant, "two")

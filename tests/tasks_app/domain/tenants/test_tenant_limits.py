@@ -81,6 +81,7 @@ def test_concurrent_calls_do_not_pass_the_limit_of_plan_versions(tenant: Tenant,
 def test_paused_plans_limit_new_plans_but_never_a_pause(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(limits, "PAUSED_PLANS_MAX", 2)
     monkeypatch.setattr(limits, "PAUSED_PLANS_PER_PLAN", 0)
+    set_namespace_limits(tenant.namespace_id, {"max_plans": 10}, actor=SYSTEM)
     for plan in [make(tenant, name) for name in "abc"]:
         plans.pause(tenant.principal, plan.plan_id, note=None, actor=SYSTEM)
     with f.refused(FailedPrecondition) as refusal:

@@ -45,6 +45,7 @@ OPTIONAL: Final = (
     "resource_key",
     "parent_task_id",
     "parent_fencing_token",
+    "undo",
     "restore_token",
     "fairness_key",
     "debounce",
@@ -95,6 +96,7 @@ class SubmitRequest:
     tags: tuple[str, ...] = ()  # not in the digest
     sequence_key: str | None = None
     sequence_on_failure: str | None = None
+    undo: bool = False  # The child undoes the work of its canceled parent. It is not in the digest.
     path: str = field(default="", compare=False)
     payload_digest: bytes = field(default=b"", compare=False, repr=False)
 
@@ -118,6 +120,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         resource_key=fields.string("resource_key"),
         parent_task_id=fields.identity("parent_task_id"),
         parent_fencing_token=fields.string("parent_fencing_token"),
+        undo=bool(fields.boolean("undo")),
         restore_token=fields.string("restore_token"),
         fairness_key=fields.string("fairness_key"),
         debounce=read_debounce(fields),
@@ -195,6 +198,8 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     if (request.parent_task_id is None) != (request.parent_fencing_token is None):
         missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
         faults.add(missing, "parent_task_id and parent_fencing_token must be sent together")
+    if request.undo and request.parent_task_id is None:
+        faults.add("undo", "must be given together with parent_task_id")
 
     if request.restore_token is not None and RAISED_TOKEN.fullmatch(request.restore_token) is None:
         faults.add("restore_token", "must be the 16-digit fencing token of a task that runs after a restore")

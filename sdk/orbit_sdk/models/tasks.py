@@ -101,6 +101,7 @@ class SubmitTask:
     Orbit hides a `sensitive` payload, and erases it once the task can no longer run or be replayed.
 
     `parent_task_id` and `parent_fencing_token` identify the parent task and its attempt; `ctx.publish()` sets them.
+    It sets `undo` if the child undoes the work of a canceled parent. A cancel of the parent's tree spares that child.
     `restore_token` tells Orbit that the submission may repeat one from before its database was restored. It is set
     automatically in a task that runs again after a restore, and in work that the task hands to a ThreadPoolExecutor,
     but not in other threads or processes that the task starts.
@@ -128,13 +129,15 @@ class SubmitTask:
     tags: Annotated[Sequence[str], ReadBy(read_tags)] = ()
     sequence_key: str | None = None
     sequence_on_failure: SequenceOnFailure | None = None
+    undo: bool = False
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """Return the fields that were given, as JSON. Raises InvalidRequest, whose field name starts with `place`."""
         self._check_unique_key(place)
         self._check_sequence(place)
-        if type(self.sensitive) is not bool:
-            raise InvalidRequest(f"{place}.sensitive", "must be True or False")
+        for flag in ("sensitive", "undo"):
+            if type(getattr(self, flag)) is not bool:
+                raise InvalidRequest(f"{place}.{flag}", "must be True or False")
         moment = self.available_at
         available_at = None if moment is None else checked_instant(moment, place=f"{place}.available_at")
         retry: object = self.retry
@@ -148,6 +151,7 @@ class SubmitTask:
             "retry": policy,
             "debounce": self._debounce_json(place),
             "tags": tags,
+            "undo": self.undo or None,
         }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             json_fields["restore_token"] = attempt_scope.current().restore_token

@@ -106,7 +106,7 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
     """Return the document that replays a task. It keeps any attempts that an operator's RETRY has added."""
-    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags"}
+    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
     # The replay gets no deadline if an operator's RETRY has removed the original's. Nor does it inherit a placeholder's
     # deadline, which the relay has set and not the caller.
     if source.deadline_at is None or is_placeholder_submission(source.document):

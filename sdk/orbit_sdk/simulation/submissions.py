@@ -59,6 +59,8 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
         check_name(document.get(name, "-"), name)  # The default "-" is a valid name, so a missing field passes.
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
         raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")
+    if document.get("undo") and "parent_task_id" not in document:
+        raise invalid("undo", "must be given together with parent_task_id")
     numbers = integers(document, {**_RANGES, "priority": PRIORITY_RANGES[policy]})
     delay_ms = numbers["delay_ms"] or 0
     # Under the policy AGED, a missing priority means 0. It stays None for a child, which inherits its parent's, and
@@ -89,7 +91,7 @@ def digest_of(submission: dict[str, Any]) -> bytes:
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
     # These members may differ when a submission is repeated, so they are overwritten with None.
-    ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags"))
+    ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo"))
     return canonical({**submission, "available_at": available_at, **ignored})
 
 

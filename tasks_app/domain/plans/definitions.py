@@ -24,6 +24,7 @@ TASK_MEMBERS_UNKNOWN: Final = (
     "debounce",
     "parent_task_id",
     "parent_fencing_token",
+    "undo",
     "restore_token",
     "sensitive",
 )

@@ -232,7 +232,8 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
 
     It keeps the digest of the original request, so that a repeat of that request is a duplicate.
     """
-    request = replace(original.request, parent_task_id=None, parent_fencing_token=None)  # That attempt has ended.
+    # The parent's attempt has ended.
+    request = replace(original.request, parent_task_id=None, parent_fencing_token=None, undo=False)
     if fate is Fate.UNKNOWN:
         request = replace(request, debounce=None)
     if entry.from_acceptance and request.debounce is None:

@@ -104,6 +104,7 @@ TASK_REQUEST: Final[Mapping[str, Schema]] = {
     ),
     "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
     "parent_fencing_token": STRING,  # that of the parent's running attempt
+    "undo": described(BOOLEAN, "Whether this child undoes its canceled parent's work. A cancel of the tree spares it."),
     # A recovery from a backup gives a very high fencing token to each task that may have run since the backup. What
     # such a task submits may have run too, and `restore_token` passes the mark on.
     "restore_token": described(

@@ -203,7 +203,8 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, debounce_group)
     # The task is canceled on arrival if its parent's whole tree was canceled, or if a standing cancel covers it.
-    canceled_by = cancel_of_late_child(parent) or _covering_cancel(snapshot, submission, task)
+    tree_cancel = None if request.undo else cancel_of_late_child(parent)
+    canceled_by = tree_cancel or _covering_cancel(snapshot, submission, task)
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
         return Accepted(receipt, task=None, has_joined=True)

@@ -87,13 +87,13 @@ def _add_tasks(
 ) -> list[TaskRow]:
     """Adds the tasks to the ledger. Their rows exist after its next flush."""
     tx, principal = ledger.tx, snapshot.principal
-    tasks = [new.task for new in new_tasks]
     snapshot.debounce_groups.store(tx)
     # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
     # precede `_rows_of`.
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
-    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(principal, rows, tasks), *places])
+    related = _related_inserts(principal, rows, new_tasks)
+    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *related, *places])
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
     for task in added.values():
         ledger.add(task)
@@ -159,17 +159,22 @@ def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
     ]
 
 
-def _related_inserts(principal: Principal, rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Query]:
+def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Sequence[NewTask]) -> list[Query]:
     """Returns the statements that insert the events, audit entries, links to parents, tags and erasures."""
+    tasks = [new.task for new in new_tasks]
     events = [row.event for row in rows]
     entries = [row.audit_entry for row in rows]
     statements: list[Query] = [
         insert_statement("orbit_event", EVENT_COLUMNS, events),
         insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),
     ]
-    children = [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]
+    children = [
+        (task.task_id, task.parent_task_id, submission.request.undo or None)
+        for submission, task, _ in new_tasks
+        if task.parent_task_id is not None
+    ]
     if children:
-        statements.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
+        statements.append(insert_statement("orbit_child", ("child_id", "parent_id", "is_undo"), children))
     tags = [
         (principal.namespace_id, tag, task.task_id, row.task["handler_ref"])
         for task, row in zip(tasks, rows, strict=True)

@@ -1,13 +1,17 @@
 """Maps the project's permissions to Orbit's roles, and finds the project's login and home pages."""
 
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from django.conf import global_settings, settings
 from django.http import HttpRequest
 from django.shortcuts import resolve_url
-from django.urls import NoReverseMatch, get_script_prefix, is_valid_path, reverse
+from django.urls import NoReverseMatch, get_resolver, get_script_prefix, is_valid_path, reverse
 
 from orbit_sdk.shared.logins import Role
+
+if TYPE_CHECKING:
+    from django.contrib.admin import AdminSite
 
 # From the lowest role to the highest.
 PERMISSIONS = {
@@ -26,6 +30,26 @@ def role_of(request: HttpRequest) -> Role | None:
         if has_perm(permission):
             return role
     return None
+
+
+def refusing_admin_site(request: HttpRequest) -> "AdminSite | None":
+    """Return the project's admin site if the user is staff and it refuses them, as for lack of a second factor."""
+    if not getattr(request.user, "is_staff", False):
+        return None
+    site = _admin_site(getattr(request, "urlconf", None)) or _admin_site(None)
+    return None if site is None or site.has_permission(request) else site
+
+
+def _admin_site(urlconf: str | None) -> "AdminSite | None":
+    """Return the site to which `admin:index` leads in a URLconf, by default ROOT_URLCONF."""
+    resolver = get_resolver(urlconf)
+    names = resolver.app_dict.get("admin")  # The site that was mounted last comes first.
+    if not names:
+        return None
+    _, site_resolver = resolver.namespace_dict["admin" if "admin" in names else names[0]]
+    # Django gives each view of a site this attribute.
+    views = [getattr(pattern, "callback", None) for pattern in site_resolver.url_patterns]
+    return next((view.admin_site for view in views if view is not None and hasattr(view, "admin_site")), None)
 
 
 def login_url() -> str | None:

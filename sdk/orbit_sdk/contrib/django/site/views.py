@@ -10,9 +10,11 @@ from urllib.parse import quote
 
 from django.conf import settings
 from django.contrib.auth.decorators import login_not_required
+from django.core.exceptions import PermissionDenied
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase, HttpResponseRedirect
 from django.template import Context, Engine
+from django.urls import NoReverseMatch, reverse
 from django.utils.cache import add_never_cache_headers
 from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
@@ -21,7 +23,7 @@ from django.views.decorators.debug import sensitive_post_parameters, sensitive_v
 from django.views.decorators.http import require_http_methods
 
 from orbit_sdk.contrib.django.mounts import has_project_login
-from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, role_of
+from orbit_sdk.contrib.django.site.access import PERMISSIONS, home_url, login_url, refusing_admin_site, role_of
 from orbit_sdk.contrib.django.site.addresses import browser_origin, stripped_prefix
 from orbit_sdk.contrib.django.site.forwarding import browser_response, node_request
 from orbit_sdk.contrib.django.site.nodes import Unavailable, send
@@ -45,11 +47,13 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     if not has_project_login() or not hasattr(request, "user"):
         return _point_to_server(request)
     if not request.user.is_authenticated:
-        return _ask_to_log_in(request)
+        return _ask_to_log_in(request, login_url())
     role, name = role_of(request), str(request.user.get_username())
     if role is None:
         reason = _("You are logged in as %(user)s. Orbit requires an active account with one of these permissions:")
         return _notice(request, 403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
+    if (admin_site := refusing_admin_site(request)) is not None:
+        return _ask_to_log_in(request, _login_url_of(request, admin_site.name))
     # `address` is the path that the browser asked for. Under ASGI, `request.path` can lack the script prefix.
     address = stripped_prefix(request) + request.path
     if not path:
@@ -91,10 +95,17 @@ def _point_to_server(request: HttpRequest) -> HttpResponse:
     return _notice(request, 403, _("Log in on Orbit's server"), reason, [command])
 
 
-def _ask_to_log_in(request: HttpRequest) -> HttpResponse:
+def _login_url_of(request: HttpRequest, site_name: str) -> str:
+    """Return the login page of one of the project's admin sites. Raises PermissionDenied if this host has none."""
+    try:
+        return reverse("admin:login", urlconf=getattr(request, "urlconf", None), current_app=site_name)
+    except NoReverseMatch:
+        raise PermissionDenied("The project's admin site does not admit this user.") from None
+
+
+def _ask_to_log_in(request: HttpRequest, url: str | None) -> HttpResponse:
     from django.contrib.auth.views import redirect_to_login  # It imports models, which need their app installed.
 
-    url = login_url()
     if url:
         return redirect_to_login(quote(stripped_prefix(request)) + request.get_full_path(), url)
     reason = _("You are not logged in. Set LOGIN_URL to the project's login page.")

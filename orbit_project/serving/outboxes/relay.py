@@ -146,7 +146,7 @@ class Outbox:
             # Every statement commits by itself, so the level changes no result. Unlike READ COMMITTED, it also works
             # on a server with binlog_format=STATEMENT.
             database["OPTIONS"]["isolation_level"] = "repeatable read"
-        self._databases = ConnectionHandler({"default": database})
+        self._databases = ConnectionHandler({"default": {**database, "BELONGS_TO_PROJECT": True}})
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
         self._warn_at = 0.0

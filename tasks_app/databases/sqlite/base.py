@@ -4,6 +4,7 @@ In a server, threads share a pool of connections. A wrapper has a connection onl
 `borrowed()` block.
 """
 
+import sqlite3
 import threading
 import time
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from django.db.backends.sqlite3 import features as sqlite_features
 from tasks_app.databases.backend import Backend
 from tasks_app.databases.pooled_wrapper import PooledWrapper
 from tasks_app.databases.sqlite.dialect import SQLiteDialect
+from tasks_app.databases.sqlite.private_files import make_private
 from tasks_app.databases.sqlite.upkeep import SQLiteUpkeep
 from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 
@@ -46,7 +48,14 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self._lock_wait = SQLITE_LOCK_SECONDS
-        Path(conn_params["database"]).parent.mkdir(parents=True, exist_ok=True)
+        path = Path(conn_params["database"])
+        path.parent.mkdir(parents=True, exist_ok=True)
+        # The relay opens a project's database with this backend too, and must leave its mode alone.
+        if not self.is_in_memory_db() and not self.settings_dict.get("BELONGS_TO_PROJECT"):
+            try:
+                make_private(path)
+            except OSError as error:
+                raise sqlite3.OperationalError(f"unable to open database file: {error}") from error
         return super().get_new_connection(conn_params)
 
     @property

@@ -81,6 +81,7 @@ class DevelopmentNode:
         gitignore = self.folder / ".gitignore"
         if not gitignore.exists():
             gitignore.write_text("*\n")
+        self._log.touch(mode=0o600)  # pip may write the address of a private package index there.
         try:
             with (self.folder / "start.lock").open("w") as starting:
                 _lock(starting, wait=True)  # The next process to get the lock finds a ready server, or none.

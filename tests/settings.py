@@ -4,12 +4,14 @@ import os
 from dataclasses import replace
 
 from tests.support import engine
+from tests.support.metrics_token import METRICS_TOKEN
 
 # A developer's own settings have no say in a test.
 for _name in [name for name in os.environ if name.startswith("ORBIT_") and not name.startswith("ORBIT_TEST_")]:
     del os.environ[_name]
 os.environ["ORBIT_SECRET_KEY"] = "a-key-that-only-the-tests-use-" + os.environ["ORBIT_TEST_RUN_TOKEN"]
 os.environ["ORBIT_DATABASE_URL"] = engine.database_url(f"main_{engine.worker_name()}")
+os.environ["ORBIT_METRICS_TOKEN"] = METRICS_TOKEN
 os.environ["ORBIT_LOG_LEVEL"] = "WARNING"
 os.environ["ORBIT_LOG_FORMAT"] = "console"
 

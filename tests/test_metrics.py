@@ -4,7 +4,7 @@ import contextlib
 import json
 import re
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import httpx2
 import pytest
@@ -16,6 +16,7 @@ from tasks_app.domain.upkeep import observation
 from tests.support.api import Api
 from tests.support.databases import connect
 from tests.support.fixtures import RunningOrbit, make_site
+from tests.support.metrics_token import METRICS_TOKEN, SCRAPER
 from tests.support.server import ROOT, ServerProcess
 from tests.support.waiting import eventually
 
@@ -28,7 +29,6 @@ RULES = [
 ]
 RUNBOOK = (ROOT / "docs/production/runbook.md").read_text()
 MONITORING = (ROOT / "docs/production/monitoring.md").read_text()
-METRICS_TOKEN = "a-token-of-metrics-only"
 
 Series = dict[str, list[dict[str, str]]]  # name: the labels of its samples
 
@@ -96,7 +96,7 @@ def queries() -> dict[str, str]:
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningOrbit]:
     """A node of its own that has observed a waiting task and a run of `orbit_check`. No test changes it."""
-    settings = {"ORBIT_METRICS_TOKEN": METRICS_TOKEN, "ORBIT_TRUSTED_PROXIES": "127.0.0.1"}
+    settings = {"ORBIT_TRUSTED_PROXIES": "127.0.0.1"}
     with make_site() as site, ServerProcess(site.database_url, **settings) as server:
         orbit = RunningOrbit(site, server)
         orbit.command("orbit_check")
@@ -112,7 +112,9 @@ def node() -> Iterator[RunningOrbit]:
 
 @pytest.fixture(scope="module")
 def families(node: RunningOrbit) -> list[Metric]:
-    return list(text_string_to_metric_families(httpx2.get(node.url + "/metrics", trust_env=False).text))
+    return list(
+        text_string_to_metric_families(httpx2.get(node.url + "/metrics", headers=SCRAPER, trust_env=False).text)
+    )
 
 
 @pytest.fixture(scope="module")
@@ -220,12 +222,9 @@ def test_what_cannot_be_promql_is_refused(text: str):
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.smoke
-def test_a_token_opens_the_metrics_to_other_machines_and_nothing_else_does(node: RunningOrbit):
-    """A trusted proxy on loopback says that the caller is elsewhere."""
-
+def test_the_token_opens_the_metrics_and_nothing_else_does(node: RunningOrbit):
     def status(**headers: str) -> int:
-        sent: dict[str, Any] = {"X-Forwarded-For": "192.0.2.7", **headers}
-        return httpx2.get(node.url + "/metrics", headers=sent, trust_env=False).status_code
+        return httpx2.get(node.url + "/metrics", headers=headers, trust_env=False).status_code
 
     assert status() == 404
     assert status(Authorization="Bearer wrong") == 404

@@ -15,7 +15,7 @@ x-orbit: &orbit
     # The health check sends 127.0.0.1, and other containers send the service names.
     ORBIT_ALLOWED_HOSTS: ${ORBIT_ALLOWED_HOSTS:-localhost},127.0.0.1,node-1,node-2
     ORBIT_TRUSTED_PROXIES: ${ORBIT_TRUSTED_PROXIES:-}
-    # Requests from outside a container, even from its host, need this token for /metrics.
+    # Prometheus sends it as a bearer token. Without it, /metrics responds with 404.
     ORBIT_METRICS_TOKEN: ${ORBIT_METRICS_TOKEN:-}
     ORBIT_LOG_FORMAT: json
 

@@ -57,7 +57,7 @@ spec:
               valueFrom: {secretKeyRef: {name: orbit, key: database-url}}
             - name: ORBIT_SECRET_KEY
               valueFrom: {secretKeyRef: {name: orbit, key: secret-key}}
-            # Prometheus sends it as a bearer token. Without it, /metrics responds with 404 outside the pod.
+            # Prometheus sends it as a bearer token. Without it, /metrics responds with 404.
             - name: ORBIT_METRICS_TOKEN
               valueFrom: {secretKeyRef: {name: orbit, key: metrics-token, optional: true}}
             # IPv4 and IPv6. Use "0.0.0.0:8080" if the kernel has no IPv6 support.

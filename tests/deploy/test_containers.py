@@ -21,8 +21,6 @@ COMPOSE = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
 MANIFEST = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
 [POD] = [item["spec"]["template"]["spec"] for item in MANIFEST if item["kind"] == "StatefulSet"]
 SECRET_KEY, METRICS_TOKEN = "k" * 64, "m" * 64
-# A direct request from loopback needs no metrics token. This header makes it count as remote.
-REMOTE_CLIENT = {"X-Forwarded-For": "192.0.2.7"}
 
 
 def _pod_environ(container: dict[str, Any], addresses: list[str], database_url: str) -> dict[str, str]:
@@ -68,7 +66,7 @@ def test_a_pod_answers_probes_service_names_and_prometheus(fresh_site: Site, add
             host, loopback = (f"[{pod_address}]", "::1") if ":" in pod_address else (pod_address, "127.0.0.1")
 
             def status(path: str, loopback: str = loopback, host: str = f"{host}:8080", **headers: str) -> int:
-                return request(port, path, {"Host": host, **REMOTE_CLIENT, **headers}, address=loopback).status
+                return request(port, path, {"Host": host, **headers}, address=loopback).status
 
             assert [status(path) for path in probes] == [200, 200, 200]
             assert status("/metrics", Authorization=f"Bearer {METRICS_TOKEN}") == 200
@@ -115,7 +113,7 @@ def test_a_compose_node_with_a_public_host_name_is_healthy_and_answers_other_con
     with running_node(json.loads(command), environ, port):
         health = run_python(*health_check, env={}, cwd=ROOT, timeout=60)
         public = request(port, "/readyz", {"Host": "orbit.example.com"})
-        scraper = {"Host": "node-1:8080", "Authorization": f"Bearer {METRICS_TOKEN}", **REMOTE_CLIENT}
+        scraper = {"Host": "node-1:8080", "Authorization": f"Bearer {METRICS_TOKEN}"}
         metrics = request(port, "/metrics", scraper)
 
     assert health.returncode == 0, health.stderr

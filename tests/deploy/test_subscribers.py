@@ -18,6 +18,7 @@ from tasks_app.models import Event
 from tests.support.api import Api
 from tests.support.certificates import CertificateAuthority
 from tests.support.doc_examples import DOCS, blocks
+from tests.support.metrics_token import SCRAPER
 from tests.support.ports import free_port
 from tests.support.server import ServerProcess
 from tests.support.serving.subscribers import receive, subscribe
@@ -81,7 +82,7 @@ def nginx(folder: Path, node: ServerProcess) -> Iterator[str]:
 
 def subscriber_count(node: ServerProcess) -> float:
     with Api(node.url, None) as api:
-        return float(api.get("/metrics").body.split(b"\norbit_event_subscribers ")[1].split()[0])
+        return float(api.get("/metrics", headers=SCRAPER).body.split(b"\norbit_event_subscribers ")[1].split()[0])
 
 
 @pytest.mark.skipif(not (HAPROXY and NGINX), reason="needs HAProxy and nginx")

@@ -22,6 +22,7 @@ from tests.faults.postgres_instance import Instance, new_instance
 from tests.faults.stage import current_commit
 from tests.support import engine
 from tests.support.api import Api, task_request
+from tests.support.metrics_token import SCRAPER
 from tests.support.programs import program_source
 from tests.support.python import PythonProcess
 from tests.support.server import ROOT, ServerProcess, bootstrap, manage
@@ -94,7 +95,7 @@ class Load:
         return count
 
     def _reported_age(self) -> float:
-        metrics = httpx2.get(f"{self._api.url}/metrics", trust_env=False, timeout=60).text
+        metrics = httpx2.get(f"{self._api.url}/metrics", headers=SCRAPER, trust_env=False, timeout=60).text
         found = re.search(r'orbit_needs_person_oldest_seconds\{kind="old_snapshots"\} (\S+)', metrics)
         return float(found[1]) if found else 0
 

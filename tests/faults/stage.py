@@ -37,6 +37,7 @@ from tests.faults.postgres_servers import PooledServer, PostgresServer, Replicat
 from tests.support import engine
 from tests.support.certificates import CertificateAuthority
 from tests.support.database_proxy import DatabaseProxy, How, Loss, When
+from tests.support.metrics_token import SCRAPER
 from tests.support.proxies import proxy_to
 from tests.support.python import PythonProcess
 from tests.support.server import READY_SECONDS_MAX, ROOT, ServerProcess, manage
@@ -355,7 +356,7 @@ class Stage(abc.ABC):
     def stop_nodes(self, secrets: Iterable[str]) -> None:
         """In order; what they logged and measured is looked through for secrets and for faults of their own."""
         for node in self.nodes:
-            told = httpx2.get(f"{node.url}/metrics", trust_env=False, timeout=60).text
+            told = httpx2.get(f"{node.url}/metrics", headers=SCRAPER, trust_env=False, timeout=60).text
             if any(secret in told or secret in node.log.read_text() for secret in secrets):
                 self.result.broken.append(f"{node.url} told a secret in its metrics or its log")
             if code := node.stop():

@@ -15,6 +15,7 @@ from typing import Any, Self
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.databases import database_settings
 from tests.support import engine
+from tests.support.metrics_token import METRICS_TOKEN
 from tests.support.ports import free_port
 from tests.support.python import PythonProcess, run_python
 from tests.support.waiting import eventually
@@ -35,6 +36,7 @@ def orbit_environ(database_url: str, **settings: str) -> dict[str, str]:
         "ORBIT_SECRET_KEY": "a-key-that-only-servers-under-test-use",
         "ORBIT_DATABASE_URL": database_url,
         "ORBIT_LOG_FORMAT": "json",
+        "ORBIT_METRICS_TOKEN": METRICS_TOKEN,
         **settings,
     }
 

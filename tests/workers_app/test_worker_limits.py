@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support.metrics_token import SCRAPER
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, task_id
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX
@@ -73,7 +74,7 @@ def test_claims_that_hang_do_not_delay_the_control_loop(node: Node, worker: Work
 
 
 def test_metrics_show_the_pools_and_the_connections(node: Node, worker: Worker) -> None:
-    text = node.api.get("/metrics").body.decode()
+    text = node.api.get("/metrics", headers=SCRAPER).body.decode()
     for name in ("orbit_pool_saturation", "orbit_worker_connections", "orbit_claim_requests", "orbit_node_attempts"):
         assert name in text
     assert 'pool="orbit-renewal"' in text

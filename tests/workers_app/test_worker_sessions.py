@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.fixtures import RunningOrbit, Site
 from tests.support.in_turn import in_turn
+from tests.support.metrics_token import SCRAPER
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import held
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Frame, Node, Worker, serving, task_id
@@ -98,7 +99,9 @@ def small(small_server: RunningOrbit) -> Iterator[Node]:
 
 
 def await_connections(node: Node, count: int) -> None:
-    eventually(lambda: f"\norbit_worker_connections {count}.0\n" in node.api.get("/metrics").body.decode())
+    eventually(
+        lambda: f"\norbit_worker_connections {count}.0\n" in node.api.get("/metrics", headers=SCRAPER).body.decode()
+    )
 
 
 def test_node_that_is_full_says_so_with_4429_and_takes_the_next_when_one_leaves(small: Node) -> None:

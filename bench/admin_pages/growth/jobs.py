@@ -2,11 +2,13 @@
 
 import io
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 
+from django.conf import settings
 from django.core.management import call_command
 from django.db import connection
-from django.test import Client
+from django.test import Client, override_settings
 
 from bench.admin_pages.growth import Case, _tenant
 from lifecycle_app.domain.ownership import new_process_owner
@@ -26,6 +28,7 @@ LEFT_OUT = {
     "retention": "It has cases of its own.",
     "webhooks": "It has cases of its own.",
 }
+_METRICS_TOKEN = "a-token-that-only-benchmarks-use"  # noqa: S105
 _BACKLOG_KINDS = ("unknown_tasks", "dead_letters")
 
 
@@ -78,4 +81,5 @@ def _without_answer(work: Callable[[], object]) -> None:
 
 
 def _status_of(path: str) -> int:
-    return Client().get(path, secure=True).status_code
+    with override_settings(ORBIT=replace(settings.ORBIT, metrics_token=_METRICS_TOKEN)):
+        return Client().get(path, secure=True, headers={"Authorization": f"Bearer {_METRICS_TOKEN}"}).status_code

@@ -12,7 +12,6 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from tasks_app.api.metrics import EXPORTED_REGISTRY
-from tasks_app.api.requests.local_requests import is_local
 from tasks_app.api.responses.errors import safe_only, unknown_path
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
 from tasks_app.models import Node, NodeState
@@ -48,9 +47,9 @@ def _running_roles() -> list[str]:
 
 @safe_only
 def metrics(request: HttpRequest) -> HttpResponse:
-    """For Prometheus: open to direct requests on loopback. All others need the token, or get a 404."""
+    """For Prometheus. A request without the token gets a 404, even on loopback, where it may come from a proxy."""
     token, sent = settings.ORBIT.metrics_token, request.headers.get("Authorization", "")
     has_token = token is not None and hmac.compare_digest(sent.encode(), f"Bearer {token}".encode())
-    if not has_token and not is_local(request):
+    if not has_token:
         return unknown_path(request)
     return HttpResponse(generate_latest(EXPORTED_REGISTRY), content_type=CONTENT_TYPE_LATEST)

@@ -12,6 +12,7 @@ from orbit_project.config.database_urls import parse_database_url
 from tests.support.api import Api
 from tests.support.databases import private_database
 from tests.support.fixtures import RunningOrbit, Site
+from tests.support.metrics_token import SCRAPER
 from tests.support.server import ServerProcess
 from tests.support.signals import signal_another_thread
 from tests.support.waiting import eventually
@@ -92,7 +93,7 @@ def test_wrong_argument_is_an_error_before_anything_starts(
 )
 def test_any_role_can_be_split_off(node_for: Callable, orbit_site: Site, role: str, served: str, refused: str) -> None:
     with Api(node_for(role).url, orbit_site.aged.token) as api:
-        assert api.get(served).status in (200, 302)
+        assert api.get(served, headers=SCRAPER if served == "/metrics" else None).status in (200, 302)
         api.get(refused).expect(404, "NOT_FOUND")
         assert api.get("/healthz").status == 200
 

@@ -20,6 +20,7 @@ from tests.lifecycle_app.processes import Outside
 from tests.orbit_project.serving.conftest import RawConnection, head
 from tests.support.api import Api
 from tests.support.fixtures import RunningOrbit, make_site
+from tests.support.metrics_token import METRICS_TOKEN
 from tests.support.server import READY_SECONDS_MAX, ServerProcess, free_port
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import WorkerSocket
@@ -42,7 +43,7 @@ STORAGE_NODES = 16  # that the system gives them all to one process happens once
 def metric(orbit: RunningOrbit, name: str) -> float:
     """The sum of one series, as whichever process answers shows it."""
     with closing(RawConnection(orbit.server.port)) as connection:
-        text = connection.send(head("GET /metrics")).read_reply().body.decode()
+        text = connection.send(head("GET /metrics", token=METRICS_TOKEN)).read_reply().body.decode()
     samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
     return sum(sample.value for sample in samples if sample.name == name)
 

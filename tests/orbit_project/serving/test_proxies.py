@@ -1,6 +1,5 @@
 """Requests through proxies: the client's address and scheme, and the pages that only local requests may open."""
 
-import dataclasses
 import uuid
 from ipaddress import ip_network
 
@@ -8,6 +7,7 @@ import pytest
 from websockets.sync.client import connect
 
 from orbit_project.serving.http.client_addresses import Caller, caller
+from tasks_app.api.requests.local_requests import is_local
 from tests.orbit_project.serving.conftest import StartNode
 
 PROXIES = (ip_network("127.0.0.1/32"), ip_network("10.0.0.0/8"))
@@ -75,10 +75,9 @@ def test_the_scheme_is_that_of_the_outermost_trusted_proxy(addresses, schemes, s
         {"Via": "1.1 proxy"},
     ],
 )
-def test_metrics_need_the_token_after_any_proxy(database, client, settings, header):
-    settings.ORBIT = dataclasses.replace(settings.ORBIT, metrics_token="a-token-of-metrics")
-    assert client.get("/metrics", headers=header).status_code == 404
-    assert client.get("/metrics", headers={**header, "Authorization": "Bearer a-token-of-metrics"}).status_code == 200
+def test_a_request_is_not_local_after_any_proxy(rf, header):
+    assert is_local(rf.get("/"))
+    assert not is_local(rf.get("/", headers=header))
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from tasks_app.domain.upkeep import observation
 from tasks_app.models import AuditEntry, FairnessKey
 from tasks_app.runtime.hints import Hint, HintKind
 from tests.support.in_turn import in_turn
+from tests.support.metrics_token import SCRAPER
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import Tenant
@@ -143,6 +144,6 @@ def test_keys_are_not_metric_labels(caller: Caller, tenant: Tenant):
     f.running(tenant, fairness_key="customer:42")
     f.submit(tenant, fairness_key="customer:42")
     assert observation.observe_if_due()
-    metrics = caller.client.get("/metrics").content.decode()
+    metrics = caller.client.get("/metrics", headers=SCRAPER).content.decode()
     assert "orbit_backlog_tasks{" in metrics
     assert "customer:42" not in metrics

@@ -16,6 +16,7 @@ from tasks_app.api.views.docs_views import _GUIDE
 from tasks_app.runtime import readiness
 from tests.support.database_proxy import DatabaseProxy
 from tests.support.in_turn import in_turn
+from tests.support.metrics_token import SCRAPER
 from tests.tasks_app.api.callers import Caller
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -101,21 +102,22 @@ def test_these_pages_are_only_ever_read(path: str, client: Client):
         answer = strict.generic(method, path)
         assert (answer.status_code, answer["Allow"]) == (405, "GET, HEAD"), method
         assert answer.json()["error"]["code"] == "METHOD_NOT_ALLOWED"
-    assert client.head(path).status_code == 200
+    assert client.head(path, headers=SCRAPER).status_code == 200
 
 
 # -- metrics
 
 
-def test_metrics_are_open_on_loopback(client: Client):
+def test_metrics_need_the_token_on_loopback_too(client: Client):
     for address in ("127.0.0.1", "::1", "127.8.8.8"):
-        answer = client.get("/metrics", REMOTE_ADDR=address)
+        assert client.get("/metrics", REMOTE_ADDR=address).status_code == 404
+        answer = client.get("/metrics", headers=SCRAPER, REMOTE_ADDR=address)
         assert answer.status_code == 200
         assert answer.headers["Content-Type"].startswith("text/plain")
         assert b"orbit_tasks_accepted_total" in answer.content
 
 
-def test_metrics_do_not_exist_elsewhere_without_the_token(client: Client, settings):
+def test_metrics_do_not_exist_without_the_token(client: Client, settings):
     settings.ORBIT = replace(settings.ORBIT, metrics_token=None)
     for header in ("", "Bearer ", "Bearer None"):
         assert client.get("/metrics", REMOTE_ADDR="192.0.2.1", HTTP_AUTHORIZATION=header).status_code == 404
@@ -128,7 +130,8 @@ def test_metrics_do_not_exist_elsewhere_without_the_token(client: Client, settin
 
 def test_refusals_are_counted_by_code(caller: Caller, client: Client):
     def counted() -> float:
-        found = re.search(rb'orbit_api_refusals_total\{code="NOT_FOUND"\} ([0-9.]+)', client.get("/metrics").content)
+        text = client.get("/metrics", headers=SCRAPER).content
+        found = re.search(rb'orbit_api_refusals_total\{code="NOT_FOUND"\} ([0-9.]+)', text)
         return float(found[1]) if found else 0.0
 
     before = counted()

@@ -20,6 +20,7 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.endings import Report
 from tests.support.domain.observation import look_again, queue_with
 from tests.support.domain.plans import come_due, make
+from tests.support.metrics_token import SCRAPER
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant, due, now, run_one, submit
 
@@ -29,7 +30,7 @@ pytestmark = pytest.mark.usefixtures("database")
 def scrape() -> dict[str, dict[tuple[tuple[str, str], ...], float]]:
     """Every sample by name and labels."""
     found: dict[str, dict[tuple[tuple[str, str], ...], float]] = {}
-    for family in text_string_to_metric_families(Client().get("/metrics").content.decode()):
+    for family in text_string_to_metric_families(Client().get("/metrics", headers=SCRAPER).content.decode()):
         for sample in family.samples:
             found.setdefault(sample.name, {})[tuple(sorted(sample.labels.items()))] = sample.value
     return found

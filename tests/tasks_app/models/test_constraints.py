@@ -313,6 +313,8 @@ def _another(model: type[models.Model], *, number: int, but: list[str]) -> Row:
             row[name] = bytes([number]) * 32
         elif name == "operation":
             row[name] = "task.replay"
+        elif (model, name) == (orbit.FeedPruning, "kind"):
+            row[name] = "OPERATION"
         elif isinstance(value, str):
             row[name] = an_id(next(_numbers))
     return row

@@ -293,6 +293,7 @@ class Attempt(models.Model):
     runs_until = InstantField(
         null=True, db_comment="a lost attempt counts as running until then; equals started_at once it has stopped"
     )
+    stopped_at = InstantField(null=True, db_comment="when its worker reported that a shutdown had ended its code")
     snoozed_until = InstantField(null=True, db_comment="when the task asked to run again; NULL: it did not snooze")
     is_uncounted = models.BooleanField(
         null=True, db_comment="true if it was interrupted after a step and used up no retry, otherwise NULL"

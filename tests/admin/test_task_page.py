@@ -15,6 +15,7 @@ from django.test.utils import CaptureQueriesContext
 from orbit_sdk import SubmitTask
 from orbit_sdk.client.driven import drive
 from orbit_sdk.worker.outcomes import Suspended
+from orbit_sdk.worker.workflows.fingerprints import digest
 from orbit_sdk.worker.workflows.gather_parts import GatherParts, new_part
 from orbit_sdk.worker.workflows.steps import Gather, Steps, Work, perform
 from tasks_app.admin.display import json_viewer
@@ -85,21 +86,16 @@ class TestTimeline:
 
     def test_caught_exceptions_and_loose_matches_are_shown(self, world: World, operator):
         offer = world.started()
-        steps, child_id, warnings = sdk_steps(offer), factories.submit_child(world.tenant, offer), []
-
-        def gather(row_id: str) -> Gather:
-            children = [SubmitTask("q", "h", row_id)]
-            return Gather("rows", children, "rows", lambda _: [child_id], list, lambda _: None, warnings.append)
+        steps, child_id = sdk_steps(offer), factories.submit_child(world.tenant, offer)
+        gather = Gather("rows", [SubmitTask("q", "h", 1)], lambda _: [child_id], list, lambda _: None)
 
         for name in ("card", "mail"):
             with pytest.raises(ValueError, match="declined") as raised:
                 drive(steps.step(name, int, ["<declined>"], {}, once=False, refused=()), perform)
-        run(steps.gather(gather("a" * 32)))
+        run(steps.gather(gather))
         run(steps.fail(raised.value))
         assert "other UUIDs" not in text(operator.get(detail(task(offer.task.task_id))))
-        resumed = sdk_steps(offer)
-        resumed.done.update(steps.done)
-        run(resumed.gather(gather("b" * 32)))
+        run(steps.record(f"loose match of gather {digest(['rows'])}", None))  # as stored by earlier releases
         wait(offer, children=True)
 
         workflow = task(offer.task.task_id)
@@ -128,11 +124,9 @@ class TestTimeline:
                 Gather(
                     "parcels",
                     [SubmitTask("q", "h", None)],
-                    "here",
                     lambda positions: [child_id],
                     lambda ids: None,
                     lambda ids: None,
-                    pytest.fail,
                 )
             )
         )

@@ -11,7 +11,7 @@ import pytest
 
 from orbit_sdk import App, Context, RetryPolicy, SubmitTask, Worker
 from orbit_sdk.testing import InMemoryOrbit, run_handler
-from orbit_sdk.worker.workflows.steps import Steps
+from orbit_sdk.worker.workflows.journal import Journal
 
 Code = Callable[[Context], Any]
 CHANGED = "STEP_CHANGED"
@@ -31,6 +31,7 @@ def resumed(before: Code, after: Code) -> Any:
 
     for name in ("echo", "other"):
         worker.handler(name)(lambda ctx, payload: payload)
+    worker.handler("attempt")(lambda ctx, payload: ctx.attempt_id)
     task_id = orbit.submit_task("parent", SubmitTask("work", "parent", None, retry=RetryPolicy.safe())).task_id
     orbit.run_pending(worker)
     assert orbit.get_task(task_id).state == "SCHEDULED"
@@ -42,8 +43,8 @@ def resumed(before: Code, after: Code) -> Any:
     return task.result if task.error is None else task.error.code
 
 
-def echo(ctx: Context, *payloads: Any, name: str | None = None) -> Any:
-    return ctx.gather([ctx.child("echo", payload) for payload in payloads], name=name)
+def echo(ctx: Context, *payloads: Any, **options: Any) -> Any:
+    return ctx.gather([ctx.child("echo", payload) for payload in payloads], **options)
 
 
 GATHERS: dict[str, tuple[Code, Code, Any]] = {
@@ -57,6 +58,7 @@ GATHERS: dict[str, tuple[Code, Code, Any]] = {
     "other priority": (lambda c: echo(c, 1), lambda c: c.gather([c.child("echo", 1, priority=3)]), [1]),
     "other key order": (lambda c: echo(c, {"a": 1, "b": 2}), lambda c: echo(c, {"b": 2, "a": 1}), [{"a": 1, "b": 2}]),
     "other UUID": (lambda c: echo(c, "1" * 32), lambda c: echo(c, "2" * 32), CHANGED),
+    "no children": (lambda c: echo(c, 1), lambda c: echo(c), CHANGED),
     "other date": (
         lambda c: echo(c, "2020-01-01T00:00:00Z", name="a"),
         lambda c: echo(c, "2020-01-02T00:00:00Z", name="a"),
@@ -73,28 +75,50 @@ def test_a_changed_gather_gets_its_own_results_or_fails(change: str) -> None:
 
 def with_generated_values(ctx: Context) -> Any:
     payload = {"n": 7, "at": [time.time(), time.time_ns(), datetime.now(UTC).isoformat()], "id": str(uuid.uuid4())}
-    return echo(ctx, payload)[0]["n"]
+    return echo(ctx, payload, strict=False)[0]["n"]
 
 
-def test_payloads_may_contain_the_current_time_and_new_uuids() -> None:
+def test_without_strict_payloads_may_contain_the_current_time_and_new_uuids() -> None:
     assert resumed(with_generated_values, with_generated_values) == 7
+
+
+A, B, C = (digit * 32 for digit in "abc")
 
 
 @pytest.mark.parametrize("has_fingerprint", [True, False])
 @pytest.mark.parametrize(
-    ("row", "strict", "expected", "warnings"),
-    [("a", False, ["a" * 32], 0), ("a", True, ["a" * 32], 0), ("b", False, ["a" * 32], 1), ("b", True, CHANGED, 0)],
+    ("rows", "options", "expected"),
+    [
+        ([A, B], {}, [A, B]),
+        ([B, A], {}, [B, A]),
+        ([C, A], {}, CHANGED),
+        ([C, A], {"strict": False}, [B, A]),
+        ([1, 2], {"strict": False}, [A, B]),
+        ([A, B, C], {"strict": False}, CHANGED),
+    ],
 )
-def test_a_child_with_another_uuid_is_reported_or_refused(
-    row, strict, expected, warnings, has_fingerprint, caplog, monkeypatch
+def test_a_row_that_arrives_during_a_gather_gets_no_result_of_a_row_that_remains(
+    rows, options, expected, has_fingerprint, monkeypatch
 ) -> None:
-    def for_row(digit: str) -> Code:
-        return lambda ctx: ctx.gather([ctx.child("echo", digit * 32)], strict=strict)
+    def for_rows(*rows: Any) -> Code:
+        return lambda ctx: echo(ctx, *rows, **options)
 
     if not has_fingerprint:
         omit_fingerprints(monkeypatch)
-    assert resumed(for_row("a"), for_row(row)) == expected
-    assert caplog.text.count("The children of 'gather 1' have other UUIDs") == warnings
+    assert resumed(for_rows(A, B), for_rows(*rows)) == expected
+
+
+def test_a_gather_that_is_not_strict_takes_no_result_of_another_handler() -> None:
+    assert resumed(lambda c: echo(c, 1), lambda c: c.gather([c.child("other", 1)], strict=False)) == CHANGED
+
+
+def test_a_named_gather_that_is_added_does_not_repeat_the_children_after_it() -> None:
+    def after(ctx: Context) -> Any:
+        echo(ctx, 2, name="new")
+        return ctx.gather([ctx.child("attempt")]) == results
+
+    results: list[str] = []
+    assert resumed(lambda ctx: results.extend(ctx.gather([ctx.child("attempt")])), after) is True
 
 
 KINDS: dict[str, Code] = {
@@ -131,12 +155,12 @@ def test_a_gather_recorded_without_a_fingerprint_is_compared_with_its_children(
 
 
 def omit_fingerprints(monkeypatch: pytest.MonkeyPatch) -> None:
-    record = Steps.record
+    record = Journal.record
 
-    def record_as_5c42f5a(steps: Steps, name: str, result: Any) -> Any:
-        return record(steps, name, {**result, "parent": result["parent"][:32]} if name == "gather 1" else result)
+    def record_as_5c42f5a(journal: Journal, name: str, result: Any) -> Any:
+        return record(journal, name, {**result, "parent": result["parent"][:32]} if name == "gather 1" else result)
 
-    monkeypatch.setattr(Steps, "record", record_as_5c42f5a)
+    monkeypatch.setattr(Journal, "record", record_as_5c42f5a)
 
 
 def test_a_step_returns_the_same_value_when_it_runs_and_when_it_is_skipped() -> None:

@@ -1,7 +1,6 @@
 """`ctx.step` in process: what is run, what is remembered, and what an exception means."""
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from typing import Any
 
@@ -135,10 +134,6 @@ async def forgets_to_await(ctx: Context, payload: Any) -> str:
     return "charged"
 
 
-async def gathers_in_branches(ctx: Context, payload: Any) -> Any:
-    return await asyncio.gather(ctx.gather([ctx.child("photo", 1)]), ctx.gather([ctx.child("photo", 2)]))
-
-
 def catches_everything(ctx: Context, payload: Any) -> str:
     try:
         ctx.sleep("cool off", 3600)
@@ -162,24 +157,12 @@ def catches_everything(ctx: Context, payload: Any) -> str:
         (lambda ctx, payload: ctx.gather([ctx.child("x")]), {"gather 1": ""}, "FAILED", "STEP_CHANGED"),
         (lambda ctx, payload: (ctx.step("a:over", int), ctx.wait_for("a")), {}, "FAILED", "DUPLICATE_STEP"),
         (lambda ctx, payload: ctx.wait_for("a" * 122), {}, "FAILED", "ConfigError"),
-        (gathers_in_branches, {}, "FAILED", "ConfigError"),
     ],
 )
 def test_what_is_used_wrongly_is_said_and_never_taken_for_a_success(
     handler: Any, recorded: dict[str, Any], outcome: str, code: str
 ) -> None:
     assert ending(handler, recorded) == (outcome, code)
-
-
-def test_unnamed_gathers_in_branches_are_refused_however_fast_the_first_one_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    submit = ThreadPoolExecutor.submit
-
-    def finish_at_once(*args: Any, **kwargs: Any) -> Any:
-        wait([future := submit(*args, **kwargs)])
-        return future
-
-    monkeypatch.setattr(ThreadPoolExecutor, "submit", finish_at_once)
-    assert ending(gathers_in_branches) == ("FAILED", "ConfigError")
 
 
 @pytest.mark.parametrize(

@@ -40,9 +40,7 @@ def test_other_values_are_refused(record: type[Deadline | GatherRecord], value: 
         record.decode(value)
 
 
-@pytest.mark.parametrize(
-    ("fingerprint", "parent"), [(str(Fingerprint("a", "b", "c", 17)), f"{PARENT} a b c 17"), ("", PARENT)]
-)
+@pytest.mark.parametrize(("fingerprint", "parent"), [(str(Fingerprint("a", "b")), f"{PARENT} a b 0 0"), ("", PARENT)])
 def test_the_fingerprint_of_a_gather_follows_its_parent(fingerprint: str, parent: str) -> None:
     record, stored = GatherRecord(PARENT, fingerprint, CHILDREN), {"parent": parent, "children": PACKED}
     assert record.encode() == stored
@@ -103,6 +101,6 @@ def test_records_keep_their_names() -> None:
     assert step_codec.gather_name(2, "pay") == "gather 2 in step 57930e29493528db"
     assert part_name("pay", 2) == "part 2 of gather 57930e29493528db"
     assert step_codec.outcomes_name("pay") == "pay:ended"
-    assert step_codec.loose_match_name("pay") == "loose match of gather 57930e29493528db"
+    assert step_codec.branch_gather_name(1, "c" * 16, "pay") == f"gather 1 of {'c' * 16} in step 57930e29493528db"
     assert step_codec.exception_name("pay", 2) == "exception 2 of step 57930e29493528db"
     assert step_codec.release_name("exception 2 of step 5793") == "exception 2 of step 5793:released"

@@ -69,17 +69,18 @@ def gather_children(
     steps: Steps,
     children: list[SubmitTask],
     *,
-    name: str,
-    site: str,
+    naming: Work,
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
     """Submit the children of `ctx.gather`, wait for them, and return their results in order.
 
-    `name` is the step that records them. `site` identifies the call, so that a later attempt can tell whether it is the
-    same one. The other arguments are those of `Context.gather`.
+    `naming` comes from `Steps.name_gather`. The other arguments are those of `Context.gather`.
     """
-    publisher = parent._require_publisher()
+    publisher = parent._require_publisher()  # A context without a client is refused even if there are no children.
+    name = yield from naming
+    if not children:
+        return []
     items = [BatchItem(gather_key(parent.task.task_id, name, number), child) for number, child in enumerate(children)]
 
     def submit(positions: Iterable[int]) -> Any:
@@ -88,11 +89,9 @@ def gather_children(
     gather = Gather(
         name=name,
         children=children,
-        site=site,
         submit=submit,
         read_tasks=partial(call_publisher, parent, publisher.tasks),
         read_outcomes=partial(call_publisher, parent, publisher.outcomes),
-        warn=parent.log.warning,
         strict=strict,
     )
     # This submits the children unless an earlier attempt has, and suspends the task until all have ended. Their results

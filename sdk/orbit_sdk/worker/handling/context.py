@@ -38,7 +38,6 @@ from orbit_sdk.worker.handling.offered_task import OfferedTask as OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
 from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
 from orbit_sdk.worker.workflows.children import TaskDefinition, adopt, build_child
-from orbit_sdk.worker.workflows.fingerprints import call_site
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.signal_waits import checked_signals
@@ -487,7 +486,7 @@ class Context:
         *,
         return_exceptions: bool = False,
         name: str | None = None,
-        strict: bool = False,
+        strict: bool = True,
     ) -> Any:
         """Submit child tasks (`ctx.child(…)`), wait for all of them, and return their results in order.
 
@@ -497,38 +496,16 @@ class Context:
         If any child does not succeed, raises ChildFailed with all outcomes. With `return_exceptions=True`, a
         ChildFailed is returned in place of each such child's result.
 
-        `name` names the step that records the children (default: `gather 1`, `gather 2`, …). It is required when
-        concurrent branches of a coroutine call `gather`. The task fails with STEP_CHANGED if an earlier attempt
-        submitted different children for this call. Without `strict`, children that differ only in UUIDs and recent
-        timestamps get the earlier children's results, and a warning is logged.
+        `name` names the step that records the children (default: `gather 1`, `gather 2`, …). The task fails with
+        STEP_CHANGED if an earlier attempt submitted different children for this call. With `strict=False`, payloads may
+        differ: equal children get their own results, and the others get the remaining results in order.
         """
-        site = call_site(inspect.currentframe()) if name is None else name  # It identifies this call across attempts.
         adopted = adopt(self, children)  # This makes each task a child of this attempt.
         self._ungathered = None
-        return self._run(self._gather(adopted, return_exceptions, name, site, strict))
-
-    def _gather(
-        self, children: list[SubmitTask], return_exceptions: bool, name: str | None, site: str, strict: bool
-    ) -> Work:
-        """Choose the name of a gather's step, and gather the children. Raises ConfigError if a name is needed."""
         steps = self._require_steps()
-        self._require_publisher()  # A context without a client is refused even if there are no children.
-        default_name = steps.next_gather_name()
-        if not children:
-            return []
-        if name is None:
-            # The default name is a number in the order of the calls, which concurrent branches can change. Another
-            # branch exists if one is waiting, or if more is running than this gather and the step that calls it.
-            own_count = 1 if steps.current is None else 2
-            if steps.wait or self._coroutine_steps.running_count > own_count:
-                raise ConfigError(
-                    "concurrent calls of gather() need a name=, because their order can change between attempts"
-                )
-            name = default_name
-        return (
-            yield from gather_children(
-                self, steps, children, name=name, site=site, strict=strict, return_exceptions=return_exceptions
-            )
+        naming = steps.name_gather(name, adopted, strict=strict)
+        return self._run(
+            gather_children(self, steps, adopted, naming=naming, strict=strict, return_exceptions=return_exceptions)
         )
 
     def _require_publisher(self) -> ChildPublisher:

@@ -26,10 +26,6 @@ class CoroutineSteps:
         self._created: list[Coroutine[Any, Any, Any]] = []
         self._running: set[asyncio.Future[None]] = set()  # One for each coroutine that has started and not ended.
 
-    @property
-    def running_count(self) -> int:
-        return len(self._running)
-
     def track(self, work: Work) -> Coroutine[Any, Any, Any]:
         """Return a coroutine that does the work of a step or a wait."""
         coroutine = self._run_tracked(work)

@@ -1,9 +1,30 @@
-"""Identifies the asyncio tasks of a handler, for `steps.py` and `caught_exceptions.py`.
+"""Identifies the asyncio tasks of a handler, and lets one branch wait for the others.
 
 A *branch* is a thread or an asyncio task that a handler starts, and in which it can run steps concurrently.
 """
 
 import asyncio
+import time
+from collections.abc import Callable
+
+from orbit_sdk.worker.workflows.work import Call, Work
+
+CATCH_UP_SECONDS = 10.0  # Branches need little time to get back to where they were, because they skip recorded steps.
+_POLL_SECONDS = 0.01
+
+
+def catch_up(are_behind: Callable[[], bool], pause: Callable[[float], object]) -> Work:
+    """Wait until the other branches have repeated the calls of earlier attempts, and return whether they did.
+
+    A branch does this before it submits a child that no earlier attempt has submitted. The child is new only if every
+    earlier one is asked for again. Otherwise it may be one of those with other arguments, and would run twice.
+    """
+    give_up_at = time.monotonic() + CATCH_UP_SECONDS
+    while are_behind():
+        if time.monotonic() >= give_up_at:
+            return False
+        yield Call(pause, (_POLL_SECONDS,))
+    return True
 
 
 def current_task() -> asyncio.Task[object] | None:

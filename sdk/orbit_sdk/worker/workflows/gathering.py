@@ -14,8 +14,6 @@ generators, so that they serve both threads and coroutines: `yield Call(…)` ha
 
 from __future__ import annotations
 
-import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -28,7 +26,7 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import CallingTask
-from orbit_sdk.worker.workflows.fingerprints import Fingerprint, are_identical, positions
+from orbit_sdk.worker.workflows.fingerprints import Fingerprint, content_of, positions
 from orbit_sdk.worker.workflows.gather_parts import GatherParts, fits_step_limits, new_part
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
@@ -44,16 +42,14 @@ CAPACITY_POLL_MAX = timedelta(seconds=60)  # between two tries to submit childre
 
 @dataclass(frozen=True, slots=True)
 class Gather:
-    """One call of `ctx.gather`. `site` identifies the call: its name, or else the code that led to it."""
+    """One call of `ctx.gather`."""
 
     name: str
     children: Sequence[SubmitTask]
-    site: str
     submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
     read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]  # None if a task has been pruned
     read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]  # None if a child has not ended
-    warn: Callable[[str], None]
-    strict: bool = False  # Whether it is an error if the children differ only in UUIDs or timestamps.
+    strict: bool = True  # Whether it is an error if a child's payload differs from the submitted one.
 
 
 class Gathers:
@@ -68,7 +64,6 @@ class Gathers:
         self._waits = waits
         self._now = now
         self._numbers = numbers  # The Python types to which JSON numbers are decoded.
-        self._counts: Counter[str | None] = Counter()  # by the step that made the call, if any
 
     def run(self, gather: Gather) -> Work:
         """Return the outcomes of the children, in order. Raises Suspended until all have ended."""
@@ -81,26 +76,13 @@ class Gathers:
         outcomes = yield from self._outcomes(gather, recorded.task_ids, is_replay=is_replay)
         return [outcomes[position] for position in order]
 
-    def next_name(self, step: str | None) -> str:
-        """Return a numbered name for the next unnamed gather. `step` is the step whose function calls it, if any.
-
-        Gathers inside a step are counted separately, because later attempts skip them once the step is recorded.
-        """
-        # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints. If the next name
-        # of that series has such a record, this gather keeps that name.
-        name_outside_step = step_codec.gather_name(self._counts[None] + 1)
-        if step_codec.is_gather_without_fingerprint(self._journal.done.get(name_outside_step)):
-            step = None
-        self._counts[step] += 1
-        return step_codec.gather_name(self._counts[step], step)
-
     def _submit_children(self, gather: Gather) -> Work:
         """Submit the children and record the gather. If a queue fills up, wait for capacity instead."""
-        fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
+        fingerprint = Fingerprint.of(gather.children)
         # The parts are the children that earlier attempts submitted before a queue filled up.
         parts = GatherParts(gather.name, self._journal.done)
         if not parts.have_order(fingerprint.ordered):
-            raise _children_changed(gather.name)
+            raise children_changed(gather.name)
         unchecked = parts.unchecked  # The children in parts that have no fingerprint to compare.
         if unchecked:
             yield from _require_same_children(gather, unchecked)
@@ -111,7 +93,7 @@ class Gathers:
             submitted = yield Call(gather.submit, (missing,), blocks=True)
         except IdempotencyConflict as conflict:
             # An earlier attempt submitted other children under the same keys, and was lost before it recorded them.
-            raise _children_changed(gather.name) from conflict
+            raise children_changed(gather.name) from conflict
         except BacklogFull as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
             yield from self._wait_for_capacity(gather, parts, fingerprint.ordered, accepted)
@@ -164,49 +146,27 @@ class Gathers:
     def _match_children(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
         """Return for each child its position among the recorded ones. Raises Fail if the children differ.
 
-        The recorded `fingerprint` has three digests of the children, which are tried in turn:
-
-        - If `ordered` agrees, nothing has changed.
-        - If `unordered` agrees, only the order has changed, and the submitted tasks must be read to match them up.
-        - If `masked` agrees, the children differ only in UUIDs and timestamps. This is a *loose* match.
-
         The fingerprint is empty in a record of release 1.0.0.
         """
         if len(task_ids) != len(gather.children):
-            raise _children_changed(gather.name)
+            raise children_changed(gather.name)
         same_order = range(len(task_ids))
-        if fingerprint:
-            recorded = Fingerprint.parse(fingerprint)
-            current = Fingerprint.of(gather.children, gather.site, recorded.since)
-            if current.ordered == recorded.ordered:
-                return same_order
-            if current.unordered != recorded.unordered:
-                if current.masked != recorded.masked:
-                    raise _children_changed(gather.name)
-                yield from self._accept_loose_match(gather)
-                return same_order
-        # The order has changed or the record has no fingerprint, so the submitted tasks themselves are compared.
+        current = Fingerprint.of(gather.children)
+        recorded = Fingerprint.parse(fingerprint) if fingerprint else None
+        if recorded == current:
+            return same_order
+        is_reordered = recorded is not None and recorded.unordered == current.unordered
+        if recorded is not None and not is_reordered and gather.strict:
+            raise children_changed(gather.name)
         submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
         if submitted is None:  # They have been pruned.
-            if fingerprint:  # The order is known to have changed, and the old one can no longer be found out.
-                raise _children_changed(gather.name)
+            if is_reordered:  # The old order cannot be found out.
+                raise children_changed(gather.name)
             return same_order  # Only their number was left to compare.
-        order = positions(gather.children, submitted)
+        order = positions(gather.children, submitted, strict=gather.strict)
         if order is None:
-            raise _children_changed(gather.name)
-        if not are_identical(gather.children, submitted):
-            yield from self._accept_loose_match(gather)
+            raise children_changed(gather.name)
         return order
-
-    def _accept_loose_match(self, gather: Gather) -> Work:
-        """Report children that differ from the submitted ones in UUIDs or timestamps. A strict gather raises Fail."""
-        if gather.strict:
-            raise _children_changed(gather.name)
-        gather.warn(
-            f"The children of {gather.name!r} have other UUIDs or timestamps than those of an earlier attempt, and get "
-            "the earlier children's results. Compute these values in a step, and pass strict=True to gather()."
-        )
-        yield from self._journal.record_if_it_fits(step_codec.loose_match_name(gather.name), None)
 
     def _outcomes(self, gather: Gather, task_ids: Sequence[str], *, is_replay: bool) -> Work:
         """Return the children's outcomes, from their record or from Orbit. Raises Suspended until all have ended."""
@@ -239,10 +199,10 @@ def _require_same_children(gather: Gather, task_ids: Mapping[int, str]) -> Work:
             STEP_CHANGED, f"the children of {gather.name!r} have been deleted: replay the task without its steps"
         )
     for position, task in zip(task_ids, submitted, strict=True):
-        if position >= len(gather.children) or not are_identical([gather.children[position]], [task]):
-            raise _children_changed(gather.name)
+        if position >= len(gather.children) or content_of(gather.children[position]) != content_of(task):
+            raise children_changed(gather.name)
 
 
-def _children_changed(name: str) -> Fail:
+def children_changed(name: str) -> Fail:
     advice = "give a new or changed gather its own name=, and compute values that vary in a ctx.step"
     return Fail(STEP_CHANGED, f"an earlier attempt submitted different children for {name!r}: {advice}")

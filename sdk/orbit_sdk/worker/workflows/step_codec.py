@@ -43,6 +43,7 @@ _OFFSETS: Final = {WaitKind.SLEEP: "-00:00", WaitKind.SIGNAL: "-00:01"}
 _KINDS: Final = {offset: kind for kind, offset in _OFFSETS.items()}
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
 _PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")  # a task id, and the four parts of a fingerprint
+_GATHER_NAME: Final = re.compile(r"gather (?P<number>\d+)(?P<children> of \w{16})?(?P<scope>| in step \w{16})")
 
 
 class WrongFormat(ValueError):
@@ -135,11 +136,11 @@ def is_wait_record(value: object) -> bool:
     """Whether the value has the form in which a sleep, a wait for a signal or a gather is recorded."""
     if _has_members(value, "until"):
         return _DEADLINE.fullmatch(str(value["until"])) is not None
-    return _is_gather(value)
+    return is_gather(value)
 
 
 def is_gather_without_fingerprint(value: object) -> bool:
-    return _is_gather(value) and " " not in value["parent"]
+    return is_gather(value) and " " not in value["parent"]
 
 
 def needs_result_marker(result: object) -> bool:
@@ -147,7 +148,7 @@ def needs_result_marker(result: object) -> bool:
 
     Such a result gets a second record, the *marker*, whose name comes from `result_marker_name`.
     """
-    return _has_members(result, "until") or _is_gather(result)
+    return _has_members(result, "until") or is_gather(result)
 
 
 # -- Names of records
@@ -178,21 +179,34 @@ def try_name(task_id: str, step: str, number: int) -> str:
     return f"try {number} of step {digest([task_id, step])}"
 
 
-def gather_name(number: int, step: str | None = None) -> str:
-    """Return the default name of a gather. `step` is the step whose function calls it."""
-    if step is None:
-        return f"gather {number}"
-    return f"gather {number} in step {digest([step])}"
+def gather_name(number: int, scope: str | None = None) -> str:
+    """Return the default name of a gather. `gather_names.py` says what a scope is."""
+    return f"gather {number}{_in_scope(scope)}"
+
+
+def branch_gather_name(number: int, children: str, scope: str | None) -> str:
+    """Return the default name of a gather in a branch. `children` is their digest, and equal gathers are numbered."""
+    return f"gather {number} of {children}{_in_scope(scope)}"
+
+
+def number_of_gather(name: str, scope: str | None) -> int | None:
+    """Undo `gather_name`. Return None for any other name."""
+    match = _GATHER_NAME.fullmatch(name)
+    return int(match["number"]) if match and not match["children"] and match["scope"] == _in_scope(scope) else None
+
+
+def is_default_gather_name(name: str, scope: str | None) -> bool:
+    match = _GATHER_NAME.fullmatch(name)
+    return match is not None and match["scope"] == _in_scope(scope)
+
+
+def _in_scope(scope: str | None) -> str:
+    return "" if scope is None else f" in step {digest([scope])}"
 
 
 def outcomes_name(gather: str) -> str:
     """Name the record that has a copy of the outcomes of the gather's children."""
     return f"{gather}:ended"
-
-
-def loose_match_name(gather: str) -> str:
-    """Name the record which says that a later attempt passed other UUIDs or timestamps to the gather."""
-    return f"loose match of gather {digest([gather])}"
 
 
 def exception_name(step: str, number: int) -> str:
@@ -211,7 +225,7 @@ def release_name(exception: str) -> str:
 # -- Members of records
 
 
-def _is_gather(value: object) -> TypeGuard[dict[str, Any]]:
+def is_gather(value: object) -> TypeGuard[dict[str, Any]]:
     return _has_members(value, "parent", "children") and _PARENT.fullmatch(str(value["parent"])) is not None
 
 

@@ -36,6 +36,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import SIGNAL_PREFIX
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.outcomes import (
     Cancelled,
@@ -49,10 +50,11 @@ from orbit_sdk.worker.outcomes import (
     prevailing_snooze,
 )
 from orbit_sdk.worker.workflows import step_codec
-from orbit_sdk.worker.workflows.branches import current_task
+from orbit_sdk.worker.workflows.branches import catch_up, current_task
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
-from orbit_sdk.worker.workflows.gathering import Gather, Gathers
+from orbit_sdk.worker.workflows.gather_names import GatherNames
+from orbit_sdk.worker.workflows.gathering import Gather, Gathers, children_changed
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, ReportStep
 from orbit_sdk.worker.workflows.signal_waits import SignalWaits
 from orbit_sdk.worker.workflows.step_retries import StepRetry, Tries
@@ -98,6 +100,7 @@ class Steps:
         self._journal = Journal(recorded, report, numbers)
         self._waits = Waits(task, self._journal, now)
         self._gathers = Gathers(task, self._journal, self._waits, now, numbers)
+        self._gather_names = GatherNames(self._journal.done)
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
         self.done = self._journal.done  # the values of the task's records, by name
@@ -162,9 +165,6 @@ class Steps:
         if self.open_step_error is not None:
             return None  # A snooze must not hide an unknown outcome.
         return prevailing_snooze(self._snoozes)
-
-    def next_gather_name(self) -> str:
-        return self._gathers.next_name(self.current)
 
     def use(self, name: str) -> None:
         """Take a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
@@ -272,7 +272,7 @@ class Steps:
         yield from self.move_on(name)
 
         outer_step = self.current
-        caught = self._caught.recorded(name, outer_step=outer_step, in_branch=self._is_in_branch)
+        caught = self._caught.recorded(name, outer_step=outer_step, in_branch=self.is_in_branch)
         if caught is not None:
             self._used_names.remove(name)  # A loop may try it again.
             caught.add_note(f"Step {name!r} raised this in an earlier attempt, and did not run again.")
@@ -329,7 +329,7 @@ class Steps:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
                 # This wait is already over, so Orbit queues the task again at once.
                 self._hand_back = self._waits.suspended(until=self._waits.woken_at)
-                if self._handler_task is not None and self._is_in_branch():
+                if self._handler_task is not None and self.is_in_branch():
                     # Raising in this branch is not enough. With `asyncio.gather(…, return_exceptions=True)`, the
                     # handler would take the exception for the step's outcome, and go on.
                     self._handler_task.cancel()
@@ -352,13 +352,14 @@ class Steps:
         while enclosing is not None:  # The steps around this call do not count.
             enclosing = other_steps.pop(enclosing, None)
         # A coroutine handler can be cancelled from a branch, but an exception in another thread might not reach it.
-        can_stop_handler = self.in_coroutine or not self._is_in_branch()
+        can_stop_handler = self.in_coroutine or not self.is_in_branch()
         return can_stop_handler and not other_steps
 
     def _is_inside_once_step(self) -> bool:
         return _inside_once.get() is self
 
-    def _is_in_branch(self) -> bool:
+    def is_in_branch(self) -> bool:
+        """Whether the caller runs in a thread or an asyncio task that the handler has started."""
         if self.in_coroutine:
             return current_task() is not self._handler_task
         return threading.get_ident() != self._handler_thread
@@ -473,6 +474,34 @@ class Steps:
         self._refuse_in_transaction(name, *map(step_codec.signal_name, signals))
         yield from self.move_on()
         return (yield from self._signals.wait(name, signals, scope, seconds))
+
+    def name_gather(self, given: str | None, children: Sequence[SubmitTask], *, strict: bool) -> Work:
+        """Count a call of `ctx.gather` at once, and return work that results in the name of its record.
+
+        Raises ConfigError if the call cannot be recognized without a name.
+        """
+        scope, in_branch = self.current, self.is_in_branch()
+        is_named_after_children = given is None and in_branch
+        if is_named_after_children and not strict:
+            raise ConfigError("in a thread or an asyncio task, gather(strict=False) needs a name=")
+        name = self._gather_names.choose(given, children, scope, in_branch=in_branch)
+
+        def are_others_behind() -> bool:
+            self.raise_if_handed_back()
+            return self._gather_names.has_unreached(scope)
+
+        def confirm() -> Work:
+            if not children:
+                if strict and step_codec.is_gather(self.done.get(name)):
+                    raise children_changed(name)
+            elif is_named_after_children and name not in self.done:
+                have_caught_up = yield from catch_up(are_others_behind, self._pause)
+                if not have_caught_up:
+                    # If the task waits anyway, the missing branches may have been stopped. The next attempt decides.
+                    raise self._waits.suspended() if self.wait else children_changed(name)
+            return name
+
+        return confirm()
 
     def gather(self, gather: Gather) -> Work:
         """Return the outcomes of the children, in order. See `Context.gather`."""

@@ -42,7 +42,7 @@ from tasks_app.states import StepState
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
 # A gather's `parent` is a task ID, optionally followed by up to four words that are a fingerprint of the children.
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
-_GENERATED_NAME: Final = re.compile(r"gather \d+(?: in step [0-9a-f]+)?")  # the SDK's name for an unnamed gather
+_GENERATED_NAME: Final = re.compile(r"gather \d+(?: of [0-9a-f]{16})?(?: in step [0-9a-f]+)?")  # of an unnamed gather
 _RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
 _GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
 _LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")

@@ -16,7 +16,8 @@ worker.handler("echo")(lambda ctx, payload: payload["n"])
 def parent(ctx, payload):
     if payload == "changed" and phase == "after":
         ctx.gather([ctx.child("echo", {"n": 2})])
-    result = ctx.gather([ctx.child("echo", {"n": 1, "at": time.time(), "id": str(uuid.uuid4())})])
+    options = {"strict": False} if phase == "after" else {}  # The first release has no such option.
+    result = ctx.gather([ctx.child("echo", {"n": 1, "at": time.time(), "id": str(uuid.uuid4())})], **options)
     ctx.sleep("pause", 1.1)
     return [result, ctx.wait_for("deployed", timeout=3600)]
 

@@ -48,8 +48,19 @@ def test_descendants_are_canceled_with_the_parent(family: Family, operator: Clie
 
     assert states(family) == ["CANCELED", "UNKNOWN", "CANCELED", "CANCELED"]
     page = text(operator.get(detail(family.parent)))
-    assert "2 child tasks were canceled" in page and "1 child task has an unknown outcome" in page
+    assert "3 child tasks were canceled" in page and "1 child task has an unknown outcome" in page
     assert address("task.cancel-children", family.parent) not in page
+
+
+def test_the_cancel_of_an_unknown_task_is_recorded_and_shown(family: Family, operator: Client):
+    unknown = task(f.id_of(family.unknown))
+
+    send(operator, "task.cancel-unknown", unknown)
+
+    assert f.row(unknown.pk).cancel_requested_at is not None
+    operator.get(detail(unknown))  # This shows the action's message.
+    page = text(operator.get(detail(unknown)))
+    assert "will be canceled unless" in page and address("task.cancel-unknown", unknown) not in page
 
 
 def test_children_that_were_left_running_can_be_canceled_later(family: Family, operator: Client):

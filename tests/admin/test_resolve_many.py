@@ -181,14 +181,14 @@ def test_a_restricted_operator_reaches_only_their_own_tasks(world: World, operat
 
 def test_the_list_of_each_state_offers_only_what_can_work(world: World, operator, monkeypatch):
     expected = {state: {"cancel"} for state in ("READY", "RESERVED", "RUNNING")} | {"SCHEDULED": {"run_now", "cancel"}}
-    expected |= {"UNKNOWN": {"resolve"}, "FAILED": {"replay", "dismiss"}, "SUCCEEDED": set()}
+    expected |= {"UNKNOWN": {"resolve", "cancel"}, "FAILED": {"replay", "dismiss"}, "SUCCEEDED": set()}
     expected |= {"CANCELED": {"replay"}, "EXPIRED": {"replay"}}
     for state in TaskState:
         f.in_state(f.make_tenant(), state)
         assert offered(operator, state__exact=state) == expected[state], state
     monkeypatch.setattr(TaskList, "list_per_page", 1)
     world.unknown()
-    assert offered(operator, attention="UNKNOWN") == {"resolve"}
+    assert offered(operator, attention="UNKNOWN") == {"resolve", "cancel"}
     assert offered(operator) == {"resolve", "replay", "dismiss", "run_now", "cancel"}
 
 

@@ -230,6 +230,7 @@ CASES: dict[str, Case] = {
         OPERATORS,
         {"signal": "approved", "correction": "replace", "payload": '{"by": "ann"}', **WHY},
     ),
+    "task.cancel-unknown": Case(World.unknown, "task.cancel", OPERATORS, WHY),
     "task.cancel-children": Case(World.failed_with_a_queued_child, "task.cancel", OPERATORS, WHY),
     "task.dismiss": Case(World.failed, "task.dismiss", OPERATORS, WHY),
     "queue.pause": Case(World.queue, "queue.pause", OPERATORS, WHY),

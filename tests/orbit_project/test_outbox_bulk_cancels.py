@@ -93,6 +93,8 @@ def test_cancels_and_the_unique_calls_behind_them_take_few_requests(has_route, r
         outbox.add(key, SubmitTask("work", "h", None, unique_key=key))
     relay.run_once()
     orbit.become_unknown(outbox.reference_of(SENT[0]))
+    (failed,) = orbit.list_tasks(states=["UNKNOWN"])
+    orbit.reconcile_task(failed.task_id, failed.revision, "FAILED", "checked")
     write(*UNSENT[:10])
     cancel(*SENT, *UNSENT[:10])
     for key in SENT[1:]:
@@ -103,7 +105,7 @@ def test_cancels_and_the_unique_calls_behind_them_take_few_requests(has_route, r
         relay.run_once()
 
     assert len(requests) <= requests_max
-    assert Counter(task.state for task in orbit.list_tasks()) == {"UNKNOWN": 1, "CANCELED": 39, "READY": 29}
+    assert Counter(task.state for task in orbit.list_tasks()) == {"FAILED": 1, "CANCELED": 39, "READY": 29}
     assert [refusal[2] for refusal in control(SENT[0]).refusals()] == ["FAILED_PRECONDITION"]
     assert outbox.reference_of(SENT[0]) in caplog.text
 

@@ -14,11 +14,11 @@ from orbit_sdk.models.batches import ENQUEUED_HEADER
 from orbit_sdk.shared.follow_up_keys import cause_in
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused
-from orbit_sdk.simulation.trees import cancel_descendants
+from orbit_sdk.simulation.trees import cancel_descendants, cancel_tree
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
-_CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED)
+_CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED, TaskState.UNKNOWN)
 
 
 def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
@@ -44,7 +44,7 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     return {
         "matched": len(cancelable),
         "canceled": sum(task.state is TaskState.CANCELED for task in stopped_tasks),
-        "cancel_requested": sum(task.state is TaskState.RUNNING for task in stopped_tasks),
+        "cancel_requested": sum(task.state not in ENDS for task in stopped_tasks),
         "skipped": 0 if is_dry_run else len(cancelable) - len(to_cancel),
         "refused": [],  # the credential has no queue scope
         "children_canceled": children_canceled,
@@ -74,8 +74,8 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
     A server defers a cancel that would let another task start before the relay has delivered the remaining cancels.
     This function defers none, because in memory no task starts while a relay has cancels to deliver.
 
-    A request's `scope` is TASK, TREE (with descendants), or TAGGED: like TREE, but even if the task is UNKNOWN. The
-    answer leaves out a task that does not exist, and a flow without a `scope`. The relay then sends that cancel alone.
+    A request's `scope` is TASK, or else includes the descendants. The answer leaves out a task that does not exist, and
+    a flow without a `scope`. The relay then sends that cancel alone.
     """
     store.run_maintenance()
     items = []
@@ -83,15 +83,17 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
         task = store.tasks.get(request["task_id"])
         if task is None or (_is_flow(task) and "scope" not in request):
             continue
-        is_tree = request.get("scope") in ("TREE", "TAGGED")
-        is_cancelable = task.state in (*_CANCELABLE, TaskState.CANCELED) or task.cancel_requested
-        # The cancel of a tree applies to the descendants even if the root itself can no longer be canceled.
-        is_allowed = is_cancelable or (is_tree and task.state in ENDS) or request.get("scope") == "TAGGED"
-        if is_cancelable:
-            store.stop(task)
-        if is_allowed and (is_tree or _is_flow(task)):
-            cancel_descendants(store, task, is_tree=is_tree)
-        items.append({"task_id": task.task_id, "refusal": None if is_allowed else f"the task is {task.state}"})
+        latest = store.with_replays(task.task_id)[-1]
+        refusal = None
+        if request.get("scope", "TASK") != "TASK":
+            cancel_tree(store, task)
+        elif latest.state in (*_CANCELABLE, TaskState.CANCELED) or latest.cancel_requested:
+            store.stop(latest)
+            if _is_flow(latest):
+                cancel_descendants(store, latest, is_tree=False)
+        else:
+            refusal = f"the task is {latest.state}"
+        items.append({"task_id": task.task_id, "refusal": refusal})
     return {"items": items}
 
 

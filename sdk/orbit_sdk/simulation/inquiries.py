@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
 
+from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.simulation.attempts import offer_of
 from orbit_sdk.simulation.autocommit import imitated_autocommit
@@ -70,7 +71,7 @@ class LocalInquiries:
             return
         offer = decode(encode(offer_of(self._store, task)), numbers=self._numbers)
         inquiry = Inquiry(task.task_id, kind, offer, str(task.attempts), task.history[-1]["attempt_id"], call)
-        waited = self._store.now() - task.updated_at
+        waited = self._store.now() - parse_instant(task.history[-1]["finished_at"])
         if waited >= ASKING_TIME + timedelta(milliseconds=after_ms):  # The call below is then the last one.
             self._given_up.add((task.task_id, task.revision))
         # The function runs on the test's connections, and must not break the test's transaction.

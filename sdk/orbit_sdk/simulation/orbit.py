@@ -302,10 +302,10 @@ class _MemoryTransport:
                 task = store.task(task_id)
                 return _page([event for event in store.events if event["task_id"] == task.task_id], query)
             case "POST /v1/tasks/{id}:cancel":
-                task = store.cancel(task_id, document["revision"])
+                task = store.cancel(task_id, document["revision"])  # or its latest replay
                 if document.get("children") or task.document["handler"] == FLOW_HANDLER:
                     cancel_descendants(store, task, is_tree=False)
-                return _task(task)
+                return _task(store.task(task_id))
             case "POST /v1/tasks/{id}:cancel-tree":
                 return _task(cancel_tree(store, store.task(task_id)))
             case "GET /v1/tasks/{id}/child-counts":
@@ -324,7 +324,8 @@ class _MemoryTransport:
             case "GET /v1/unknown-tasks":
                 return UnknownTasks(store).page(query)
             case "POST /v1/tasks/{id}:signal":
-                return _task(store.signal(key, task_id, **document))
+                store.signal(key, task_id, **document)
+                return _task(store.task(task_id))
             case "POST /v1/tasks/{id}:dismiss":
                 return _task(store.dismiss(task_id, document))
             case "POST /v1/tasks/{id}:replay":

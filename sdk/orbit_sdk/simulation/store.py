@@ -291,6 +291,11 @@ class Store:
             raise Refused("NOT_FOUND", "no such object")
         return self.tasks[task_id]
 
+    def with_replays(self, task_id: str) -> list[TaskRow]:
+        """Return a task, followed by its replay and the replays of that. Cancels and signals reach the last one."""
+        task = self.task(task_id)
+        return [task, *(self.with_replays(task.replayed_as) if task.replayed_as else ())]
+
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
         """Change the state. The event has the name of the state unless it is given."""
         if task.state not in ENDS:
@@ -406,11 +411,12 @@ class Store:
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:
         """Deliver a signal, once for each idempotency key. It is recorded as one of the task's steps."""
-        task = self.task(task_id)
+        task = self.with_replays(task_id)[-1]
         step = f"signal:{name}"
         digest = canonical([task_id, name, payload])
-        if ("task.signal", key) in self.records:
-            earlier_digest, _receipt = self.records["task.signal", key]
+        earlier_digest, sent = self.records.get(("task.signal", key), (None, {}))
+        was_discarded = sent == {"task_id": task_id, "name": name} and step not in task.steps and task.state not in ENDS
+        if earlier_digest is not None and not was_discarded:
             if earlier_digest != digest:
                 raise Refused("IDEMPOTENCY_CONFLICT", _KEY_REUSED)
             return task
@@ -419,7 +425,7 @@ class Store:
         if step in task.steps:
             raise Refused("ALREADY_EXISTS", "the task has already received this signal", field="name")
         task.steps[step] = payload
-        self.records["task.signal", key] = digest, {}
+        self.records["task.signal", key] = digest, {"task_id": task_id, "name": name}
         self.add_event(task, "SIGNALED")
         self.run_maintenance()
         return task
@@ -464,22 +470,25 @@ class Store:
             raise Refused("REVISION_CONFLICT", message, field="revision", reason=message, current=str(task.revision))
 
     def cancel(self, task_id: str, revision: str) -> TaskRow:
-        task = self.task(task_id)
+        named, task = self.task(task_id), self.with_replays(task_id)[-1]
+        if named is not task:
+            self.check_revision(named, revision)
         if task.state is TaskState.CANCELED or task.cancel_requested:
             return task
-        if task.state is TaskState.UNKNOWN or task.state in ENDS:
+        if task.state in ENDS:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
-        self.check_revision(task, revision)
+        self.check_revision(named, revision)
         self.stop(task)
         return task
 
     def stop(self, task: TaskRow) -> None:
-        """Cancel a task, or ask it to stop if it is running. Maintenance does not run, so no other task expires."""
+        """Cancel a task, or record the request if it is running or UNKNOWN. Maintenance does not run."""
         if task.state is TaskState.CANCELED or task.cancel_requested:
             return
-        if task.state is TaskState.RUNNING:
+        if task.state in (TaskState.RUNNING, TaskState.UNKNOWN):
             task.cancel_requested = True
-            self.move(task, TaskState.RUNNING, "CANCEL_REQUESTED")
+            task.revision, task.updated_at = task.revision + 1, self.now()
+            self.add_event(task, "CANCEL_REQUESTED")
         else:
             self.move(task, TaskState.CANCELED)
 
@@ -507,18 +516,18 @@ class Store:
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
         """Queue an UNKNOWN task again, unless it was canceled or is past its deadline.
 
-        A worker's decision never overrides a cancel or a deadline. An operator's does, except for a cancel while a step
-        was open. The task gets one more attempt if a step was open, or if it has none left.
+        An operator's decision overrides the deadline. The task gets one more attempt if a step was open, or if it has
+        none left.
         """
         now = self.now()
         had_open_step = task.open_step is not None
         task.open_step = task.error = None
         stopped_state = task.stopped_state(now)
-        stays_stopped = is_automatic or (had_open_step and task.cancel_requested)
+        stays_stopped = is_automatic or task.cancel_requested
         if stopped_state is not None and stays_stopped:
             self.move(task, stopped_state, "RECONCILED")
             return
-        task.available_at, task.cancel_requested = now, False
+        task.available_at = now
         task.max_attempts = task.max_attempts + 1 if had_open_step else max(task.max_attempts, task.attempts + 1)
         if task.is_past_deadline(now):
             task.deadline_at = None

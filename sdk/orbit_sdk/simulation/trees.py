@@ -5,8 +5,7 @@ from functools import partial
 
 from orbit_sdk.shared.child_counts import by_outcome
 from orbit_sdk.simulation.store import Store, TaskRow
-from orbit_sdk.simulation.submissions import Refused
-from orbit_sdk.states import ENDS, TaskState
+from orbit_sdk.states import ENDS
 
 
 def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
@@ -16,17 +15,16 @@ def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
 
 
 def cancel_tree(store: Store, root: TaskRow) -> TaskRow:
-    """Cancel a task unless it has ended, and in either case its descendants. Raises Refused for an UNKNOWN task."""
-    if root.state is TaskState.UNKNOWN:
-        raise Refused("FAILED_PRECONDITION", f"the task is {root.state}")
-    if root.state not in ENDS:
-        store.stop(root)
-    cancel_descendants(store, root, is_tree=True)
+    """Cancel a task and its replays unless they have ended, and in either case their descendants."""
+    for task in reversed(store.with_replays(root.task_id)):
+        if task.state not in ENDS:
+            store.stop(task)
+        cancel_descendants(store, task, is_tree=True)
     return root
 
 
 def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool) -> int:
-    """Cancel the unfinished descendants, except UNKNOWN ones, and return their number.
+    """Cancel the unfinished descendants, and return their number.
 
     With `is_tree`, descendants include the replays of children, and the children that `root` has inherited as a replay.
     """
@@ -36,7 +34,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool) -> int:
     while left:
         task = left.pop(0)
         left += children_of(task)
-        if task.state not in ENDS and task.state is not TaskState.UNKNOWN:
+        if task.state not in ENDS:
             store.stop(task)
             count += 1
     return count

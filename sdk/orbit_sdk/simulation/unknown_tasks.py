@@ -8,7 +8,6 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
-from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import canonical
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused, check_name
@@ -74,8 +73,6 @@ class UnknownTasks:
         self._store.check_revision(task, revision)
         if decision == Decision.SUCCEEDED and task.open_step is not None:
             raise Refused("FAILED_PRECONDITION", "the task has an open step; resolve it individually")
-        if decision == Decision.RETRY and task.open_step is None and task.cancel_requested:
-            raise Refused("FAILED_PRECONDITION", "cancellation was requested for the task; resolve it individually")
         self._store.reconcile(task.task_id, {"revision": revision, "decision": decision, "reason": reason})
         self._store.records[key] = record
 
@@ -93,7 +90,7 @@ def _document(task: TaskRow) -> Json:
         "incident_id": hashlib.sha256(f"{cause} {origin}".encode()).hexdigest()[:32],
         "cause": cause,
         "worker_name": attempt["worker_name"],
-        "since": format_instant(task.updated_at),
+        "since": attempt["finished_at"],
         "has_open_step": task.open_step is not None,
         "needs_operator": not task.is_asked_about,  # true unless a reconcile function will be asked again
     }

@@ -89,8 +89,9 @@ class Controls:
     def cancel(self, reason: str | None = None) -> Task | None:
         """Cancel the task, including the parts of a flow. A running task is asked to stop.
 
-        Returns the task, or None if the request was stored in the outbox for a relay to deliver. Raises
-        FailedPrecondition if the task has finished in another state or its outcome is unknown.
+        An UNKNOWN task will not run again. If the task was replayed, this cancels its latest replay. Returns the task,
+        or None if the request was stored in the outbox for a relay to deliver. Raises FailedPrecondition if the task
+        has finished in another state.
         """
         check_reason(reason)
         return self._control().cancel(reason)

@@ -8,7 +8,7 @@ from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import TaskState
 
 # The states that a search uses to find the tasks to cancel by tag.
-CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskState.RUNNING)
+CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState.UNKNOWN)
 
 
 class TagSearch(NamedTuple):

@@ -41,7 +41,7 @@ TITLES: Final = {
 }
 DECISION_LABELS: Final = {"SUCCEEDED": _("Succeeded"), "FAILED": _("Failed"), "RETRY": _("Run again")}
 # These calls put reasons that `bulk` stores in English into the catalog of translations.
-gettext_noop("the task had already finished, or its outcome is unknown")  # bulk.NOT_CANCELABLE
+gettext_noop("the task had already finished")  # bulk.NOT_CANCELABLE
 gettext_noop("somebody dismissed or changed the task after it was selected")  # bulk.CHANGED
 gettext_noop("the task was resolved or changed after it was selected")  # bulk.NOT_AS_SELECTED
 

@@ -2,7 +2,7 @@
 
 Canceling a task leaves its children running, unless the operator chooses otherwise. So the form counts the unfinished
 descendants and asks, and the result warns about any that remain. The count stops at a limit, so it may be incomplete.
-UNKNOWN descendants are counted separately, because they cannot be canceled.
+UNKNOWN descendants get a note of their own, because they stay unfinished after a cancel.
 
 A *flow* is the task that stands for a chain, a group or a chord. Its children, or parts, are always canceled with it.
 """
@@ -18,7 +18,7 @@ from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tasks.workflows.descendants import Unfinished, count_unfinished
 from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.models import Child, Task
-from tasks_app.states import NOT_STARTED, TaskState
+from tasks_app.states import UNFINISHED, TaskState
 
 CANCEL_CHILDREN, KEEP_CHILDREN = "cancel", "keep"
 
@@ -26,7 +26,7 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.CANCEL, is_dangerous=True)
 
 
 def _is_cancelable(task: Task) -> bool:
-    return task.state in NOT_STARTED or (task.state == TaskState.RUNNING and not task.cancel_requested_at)
+    return task.state in UNFINISHED and not task.cancel_requested_at
 
 
 def _may_have_children(descendants: Unfinished) -> bool:
@@ -41,7 +41,7 @@ def _is_submitting_children(task: Task) -> bool:
 
 def _describe(descendants: Unfinished) -> str:
     """Says how many descendants are unfinished."""
-    count = descendants.cancelable + descendants.unknown
+    count = descendants.cancelable
     if not descendants.is_complete:
         text = gettext("This task has too many descendants to count here. At least %(count)s are unfinished.")
     else:
@@ -55,8 +55,8 @@ def _describe(descendants: Unfinished) -> str:
 
 def _unknown_note(descendants: Unfinished) -> str | None:
     note = ngettext(
-        "%(count)s child task has an unknown outcome and cannot be canceled. Resolve it on its own page.",
-        "%(count)s child tasks have an unknown outcome and cannot be canceled. Resolve each on its own page.",
+        "%(count)s child task has an unknown outcome, which a cancel does not settle. Resolve it on its own page.",
+        "%(count)s child tasks have an unknown outcome, which a cancel does not settle. Resolve each on its own page.",
         descendants.unknown,
     )
     return note % {"count": descendants.unknown} if descendants.unknown else None
@@ -103,7 +103,14 @@ class CancelForm(ReasonForm):
     _("Cancel task"),
     _("A waiting task is canceled immediately. A running task is asked to stop, and may still finish."),
     form=CancelForm,
-    applies_to=_is_cancelable,
+    applies_to=lambda task: _is_cancelable(task) and task.state != TaskState.UNKNOWN,
+)
+@ACTIONS.add(
+    "cancel-unknown",
+    _("Cancel task"),
+    _("The task will be canceled unless its work has already taken effect."),
+    form=CancelForm,
+    applies_to=lambda task: _is_cancelable(task) and task.state == TaskState.UNKNOWN,
 )
 def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     """Cancels the task, and warns about the descendants that stay unfinished."""

@@ -23,7 +23,7 @@ def cancellation(task: Task, children: Children) -> Cancellation | None:
 
     Returns None if the task has not been canceled and is not being canceled.
     """
-    is_stopping = task.state == TaskState.RUNNING and task.cancel_requested_at is not None
+    is_stopping = task.state not in FINAL_STATES and task.cancel_requested_at is not None
     if task.state != TaskState.CANCELED and not is_stopping:
         return None
     events = Event.objects.filter(task_id=task.task_id, type__in=[EventType.CANCEL_REQUESTED, EventType.CANCELED])
@@ -32,8 +32,7 @@ def cancellation(task: Task, children: Children) -> Cancellation | None:
     reason = next(filter(None, reasons), None)
     if any(state not in FINAL_STATES for state in children.counts):
         return Cancellation(reason, has_unfinished_children=True)
-    # All direct children have finished, but their own descendants may not have. `cancelable` counts those that are
-    # waiting or running. It leaves out UNKNOWN ones, which a cancel cannot stop.
+    # All direct children have finished, but their own descendants may not have.
     return Cancellation(reason, children.total > 0 and count_unfinished(task.task_id).cancelable > 0)
 
 

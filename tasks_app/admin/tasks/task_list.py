@@ -45,7 +45,7 @@ _BULK_ACTIONS: Final = (
     ("replay", _("Replay all that match"), Right.REPLAY_MANY, REPLAYABLE),
     ("dismiss", _("Dismiss all that match"), Right.DISMISS_MANY, {TaskState.FAILED}),
     ("run-now", _("Run all now"), Right.RUN_NOW_MANY, {TaskState.SCHEDULED}),
-    ("cancel", _("Cancel all that match"), Right.CANCEL_MANY, UNFINISHED - {TaskState.UNKNOWN}),
+    ("cancel", _("Cancel all that match"), Right.CANCEL_MANY, UNFINISHED),
 )
 
 

@@ -43,9 +43,9 @@ class TasksCancel(Endpoint):
         summary="Cancel the tasks that match a filter",
         description=(
             f"Handles up to {bulk_cancellation.PAGE_TASKS_MAX} unfinished tasks per request. Send the same body with "
-            "`cursor` set to `next_cursor` until that is null. Tasks accepted after the first request and UNKNOWN "
-            "tasks are not included. Running tasks are asked to stop. This request is not atomic, and you can "
-            "safely repeat it. Matching tasks that are still in an outbox are canceled when they arrive."
+            "`cursor` set to `next_cursor` until that is null. Tasks accepted after the first request are left out. "
+            "Running tasks are asked to stop, and UNKNOWN ones will not run again. This request is not atomic, and "
+            "you can safely repeat it. Matching tasks that are still in an outbox are canceled on arrival."
         ),
         body="CancelSelection",
         responses={200: Returns(ref("CancelResult"), "What this request did, and where to continue.")},

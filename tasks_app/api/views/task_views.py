@@ -373,8 +373,9 @@ class TaskCancel(TaskEndpoint):
         action=Action.TASKS_CANCEL,
         summary="Cancel a task",
         description=(
-            "A task that has not started becomes CANCELED immediately. A running task is asked to stop. With "
-            "`children`, and always for a flow, unfinished descendants are also canceled, except UNKNOWN ones. "
+            "A task that has not started becomes CANCELED immediately. A running task is asked to stop, and an "
+            "UNKNOWN one will not run again. With `children`, and always for a flow, unfinished descendants are also "
+            "canceled. If the task was replayed, its latest replay is canceled. "
             "You can safely repeat this request."
         ),
         body="CancelRequest",
@@ -432,7 +433,7 @@ class TaskReconcile(TaskEndpoint):
         description=(
             "SUCCEEDED can include `result`, and FAILED can include `error`. RETRY makes the task READY "
             "regardless of its retry mode and discards any open step. CONTINUE records the open step as "
-            "completed, with `step.result` as its result."
+            "completed, with `step.result` as its result. After a cancel request, both make the task CANCELED."
         ),
         body="ReconcileRequest",
         responses={200: Returns(_TASK, "The task was reconciled.")},

@@ -38,8 +38,8 @@ class TaskCancelTree(TaskEndpoint):
         action=Action.TASKS_CANCEL,
         summary="Cancel a task and all its descendants",
         description=(
-            "Cancels the task unless it has ended, and its unfinished descendants and their replays, except UNKNOWN "
-            "ones. Children that they submit later are canceled on arrival. You can safely repeat this request."
+            "Cancels the task unless it has ended, and its unfinished descendants and the replays of all these. "
+            "Children that they submit later are canceled on arrival. You can safely repeat this request."
         ),
         optional_body="CancelTreeRequest",
         responses={200: Returns(response_object(task=ref("Task")), "The tasks were canceled or asked to stop.")},

@@ -71,7 +71,7 @@ RIGHTS: Final = {
 }
 DECISIONS: Final = (Decision.SUCCEEDED.value, Decision.FAILED.value, Decision.RETRY.value)
 CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
-NOT_CANCELABLE: Final = "the task had already finished, or its outcome is unknown"
+NOT_CANCELABLE: Final = "the task had already finished"
 CHANGED: Final = "somebody dismissed or changed the task after it was selected"
 NOT_AS_SELECTED: Final = "the task was resolved or changed after it was selected"
 
@@ -437,7 +437,7 @@ def _cancel_batch(
     if is_over():
         return Cancellations()
     scope = Scope.TREE if part.children else Scope.TASK
-    cancel = Cancel(actor, part.reason, scope, is_final=is_final, skips_unknown=part.children)
+    cancel = Cancel(actor, part.reason, scope, is_final=is_final)
     try:
         return cancel_tasks(principal, {item.task_id: cancel for item in items}, is_over=is_over)
     except (Unavailable, *UNAVAILABLE_ERRORS):

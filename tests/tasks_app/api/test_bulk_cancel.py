@@ -60,11 +60,11 @@ def test_queued_tasks_are_canceled_and_running_ones_are_asked_to_stop(caller: Ca
 
     result = cancel(caller, all=True, reason="bad import")
 
-    assert (result["matched"], result["canceled"], result["cancel_requested"]) == (3, 2, 1)
+    assert (result["matched"], result["canceled"], result["cancel_requested"]) == (4, 2, 2)
     assert canceled() == queued and result["next_cursor"] is None
     assert f.row(running).cancel_requested_at is not None and f.row(unknown).state == "UNKNOWN"
     entries = AuditEntry.objects.filter(action="task.cancel", reason="bad import")
-    assert {entry.object_id for entry in entries} == {*queued, f.id_of(running)}
+    assert {entry.object_id for entry in entries} == {*queued, f.id_of(running), f.id_of(unknown)}
 
 
 def test_each_filter_selects_only_its_tasks(caller: Caller, tenant: Tenant):
@@ -179,7 +179,7 @@ def test_a_scoped_credential_cancels_nothing_outside_its_queues(tenant: Tenant):
         ({}, "all"),
         ({"all": False, "children": True}, "all"),
         ({"states": []}, "states"),
-        ({"states": ["UNKNOWN"]}, "states"),
+        ({"states": ["FAILED"]}, "states"),
         ({"handler": ""}, "handler"),
         ({"handler": None}, "handler"),
         ({"resource_key": "a\0"}, "resource_key"),

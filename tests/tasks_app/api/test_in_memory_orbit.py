@@ -52,8 +52,8 @@ def test_random_operations_have_the_same_effects(clock: Clock, seed: int) -> Non
 
 
 @pytest.mark.each_engine
-@pytest.mark.parametrize(("stop", "end"), [("cancel", "CANCELED"), ("deadline", "EXPIRED")])
-def test_only_an_operators_retry_overrides_a_reason_to_stop(clock: Clock, stop: str, end: str) -> None:
+@pytest.mark.parametrize(("stop", "ends"), [("cancel", ["CANCELED"] * 2), ("deadline", ["READY", "EXPIRED"])])
+def test_an_operators_retry_overrides_only_a_deadline(clock: Clock, stop: str, ends: list[str]) -> None:
     both = Both(clock, "AGED")
     for task in map(Number, range(2)):
         both.do("submit_task", f"key-{task}", SubmitTask(QUEUE, RECONCILING, {}, expires_in_ms=60_000))
@@ -66,7 +66,7 @@ def test_only_an_operators_retry_overrides_a_reason_to_stop(clock: Clock, stop: 
     both.do("reconcile_task", Number(0), both.tasks[0]["revision"], "RETRY", "checked")
     both.do("inquire", "NOT_DONE")
 
-    assert [task["state"] for task in both.tasks] == ["READY", end]
+    assert [task["state"] for task in both.tasks] == ends
 
 
 @pytest.mark.each_engine
@@ -82,7 +82,22 @@ def test_an_inquiry_does_not_restart_the_child_of_a_canceled_task(clock: Clock) 
 
     both.do("inquire", "NOT_DONE")
 
-    assert both.tasks[child]["state"] == "UNKNOWN"
+    assert both.tasks[child]["state"] == "CANCELED"
+
+
+@pytest.mark.each_engine
+def test_cancels_and_signals_reach_the_latest_replay(clock: Clock) -> None:
+    both, original = Both(clock, "AGED"), Number(0)
+    both.do("submit_task", "key", SubmitTask(QUEUE, PLAIN, {}))
+    for task in map(Number, range(2)):
+        both.do("signal_task", "paid", original, "paid", 7)
+        both.do("cancel_task", original, both.tasks[original]["revision"])
+        both.do("replay_task", f"replay-{task}", task, steps=False)
+
+    both.do("signal_task", "paid", original, "paid", 8)
+    both.do("cancel_task_tree", original)
+
+    assert [task["state"] for task in both.tasks] == ["CANCELED"] * 3
 
 
 @pytest.mark.each_engine

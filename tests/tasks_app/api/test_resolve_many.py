@@ -94,8 +94,8 @@ def test_a_canceled_task_is_not_restarted(tenant: Tenant, caller: Caller):
     offer = f.running(tenant)
     f.cancel(tenant, offer)
     f.lose(offer)
-    assert skipped(resolve(caller, seen(f.id_of(offer)))) == {f.id_of(offer): "FAILED_PRECONDITION"}
-    assert f.state(offer) == "UNKNOWN"
+    assert skipped(resolve(caller, seen(f.id_of(offer)))) == {}
+    assert f.state(offer) == "CANCELED"
 
 
 def test_a_late_report_of_success_is_not_overruled(tenant: Tenant, caller: Caller):

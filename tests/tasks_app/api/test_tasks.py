@@ -2,7 +2,6 @@
 
 import json
 import math
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -331,11 +330,8 @@ def test_a_running_task_is_asked_to_stop_and_asking_again_is_200(caller: Caller,
     assert cancel(caller, task_id, "2").expect(200).data["task"] == task
 
 
-@pytest.mark.parametrize("make", [failed, unknown], ids=["FAILED", "UNKNOWN"])
-def test_a_task_that_ended_otherwise_or_is_unknown_cannot_be_canceled_judged_before_the_revision(
-    make: Callable[[Tenant], str], caller: Caller, tenant: Tenant
-):
-    cancel(caller, make(tenant), "99").expect(409, "FAILED_PRECONDITION")
+def test_a_task_that_ended_otherwise_cannot_be_canceled_judged_before_the_revision(caller: Caller, tenant: Tenant):
+    cancel(caller, failed(tenant), "99").expect(409, "FAILED_PRECONDITION")
 
 
 def test_a_stale_revision_is_409_with_the_current_one(caller: Caller, tenant: Tenant, task_id: str):

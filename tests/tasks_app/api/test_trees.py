@@ -79,9 +79,6 @@ def test_a_refusal_changes_nothing(caller, parent):
 
     cancel_tree(Caller.of(caller.tenant, queue_ids=[caller.tenant.queue_id]), parent).expect(403)
     assert f.row(parent).cancel_requested_at is None
-    f.lose(parent)
-    cancel_tree(caller, parent).expect(409)
-
     assert f.state(child) == "READY"
 
 

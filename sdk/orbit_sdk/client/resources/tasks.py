@@ -133,7 +133,7 @@ class TaskMethods(BlockingBase):
     def cancel_task(self, task_id: str, revision: str, *, reason: str | None = None, children: bool = False) -> Task:
         """Cancel a task if it is still at `revision`. A running task is asked to stop. Safe to retry.
 
-        With `children`, its unfinished descendants are also canceled, except those in the UNKNOWN state.
+        With `children`, its unfinished descendants are also canceled.
         """
         return self.call(_task_action(task_id, ":cancel", revision=revision, reason=reason, children=children or None))
 
@@ -161,7 +161,7 @@ class TaskMethods(BlockingBase):
         reason: str | None = None,
         dry_run: bool = False,
     ) -> CancelResult:
-        """Cancel every unfinished task that matches the filters, except UNKNOWN ones. Running ones are asked to stop.
+        """Cancel every unfinished task that matches the filters. Running ones are asked to stop.
 
         Pass at least one filter, or `all_tasks=True`. `children` also cancels their descendants, `tree` does so as
         `cancel_task_tree()` does, and `dry_run` only counts. This can take many requests and is not atomic. After an

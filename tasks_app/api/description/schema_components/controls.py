@@ -77,7 +77,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "CancelResult": response_object(
         matched=described(COUNT, "The matching tasks that this request handled."),
         canceled=COUNT,
-        cancel_requested=described(COUNT, "Running tasks whose workers were asked to stop."),
+        cancel_requested=described(COUNT, "Running tasks whose workers were asked to stop, and UNKNOWN ones."),
         skipped=described(COUNT, "Tasks that stopped matching before their turn, or that an earlier cancel caused."),
         refused=described(
             array_of(ref("Id")), "Tasks left unchanged because a descendant's queue is outside the credential's scope."
@@ -107,8 +107,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         next_cursor=nullable(STRING),
     ),
     # A relay delivers the cancels that have waited in a project's outbox. The `scope` TASK cancels one task, and TREE
-    # its descendants too. TAGGED is like TREE, but cancels the descendants even if the task itself is UNKNOWN. With
-    # `defer`, a task whose end would let others start is not canceled yet, because those may be in a later request.
+    # or TAGGED its descendants too. With `defer`, a task whose end would let others start is not canceled yet, because
+    # those may be in a later request.
     "OutboxCancels": request_object(
         ["tasks"],
         tasks={

@@ -1,7 +1,6 @@
 """Applies the cancels that a relay delivers from a project's outbox.
 
-A request's scope is TASK for the task alone. Every other scope includes its descendants. With the scope TAGGED, an
-UNKNOWN task is skipped without an error, and its descendants are still canceled.
+A request's scope is TASK for the task alone. Every other scope includes its descendants.
 
 With `defer`, the relay has further tasks to cancel, so a task whose end would let others start is answered DEFERRED and
 canceled later. UNFINISHED means that the time ran out.
@@ -45,4 +44,4 @@ def cancel_for_relay(
 
 def _cancel_of(request: CancelRequest, actor: Actor) -> Cancel:
     scope = Scope.TASK if request.scope == "TASK" else Scope.TREE
-    return Cancel(actor, request.reason, scope, is_final=not request.defer, skips_unknown=request.scope == "TAGGED")
+    return Cancel(actor, request.reason, scope, is_final=not request.defer)

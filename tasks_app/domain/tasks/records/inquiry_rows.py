@@ -140,6 +140,11 @@ def is_being_canceled(row: TaskRow) -> bool:
     return Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False).exists()
 
 
+def ask_again(tx: Tx, row: TaskRow) -> None:
+    """Makes an inquiry that has been asked due now. A cancel raises the revision, which voids an answer on its way."""
+    Inquiry.objects.filter(pk=row.task_id, asked_at__isnull=False).update(due_at=tx.now_us)
+
+
 def restart_wait(tx: Tx, row: TaskRow | None, ref: AttemptRef, *, is_running: bool = False) -> None:
     """Restarts the wait of an UNKNOWN task's inquiry, because a message has arrived from one of its ended attempts.
 

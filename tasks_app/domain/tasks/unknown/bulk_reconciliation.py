@@ -24,7 +24,6 @@ DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONT
 CHANGED: Final = "the task changed after it was selected"
 HAS_OPEN_STEP: Final = "the task has an open step, and its remaining steps would not run; resolve it individually"
 REPORTED_SUCCESS: Final = "its worker reported success after the lease expired; resolve the task individually"
-WAS_CANCELED: Final = "cancellation was requested for the task; to run it again, resolve it individually"
 
 
 def resolve(
@@ -55,12 +54,8 @@ def resolve(
 
 def _require_suitable(task: Task, decision: Decision) -> None:
     """Refuses a decision that would do more to this task than to the rest of the selection."""
-    # RETRY overrides a request to cancel, but not for a task with an open step, which is then canceled instead.
-    if task.steps == Steps.OPEN:
-        if decision is Decision.SUCCEEDED:
-            raise FailedPrecondition(HAS_OPEN_STEP)
-    elif decision is Decision.RETRY and task.cancel_requested_at is not None:
-        raise FailedPrecondition(WAS_CANCELED)
+    if task.steps == Steps.OPEN and decision is Decision.SUCCEEDED:
+        raise FailedPrecondition(HAS_OPEN_STEP)
     if decision is not Decision.SUCCEEDED and _has_reported_success(task):
         raise FailedPrecondition(REPORTED_SUCCESS)
 

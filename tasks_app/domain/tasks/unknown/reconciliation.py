@@ -16,6 +16,7 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering.sequences import BEHIND_MESSAGE, is_behind
+from tasks_app.domain.tasks.records.inquiry_rows import is_being_canceled
 from tasks_app.domain.tasks.records.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tenants.credentials import Principal
@@ -156,13 +157,13 @@ def _outcome_of_rerun(
     """Continues `_outcome` for RETRY and CONTINUE, and adds to its `changes`.
 
     The task becomes READY, unless a cancel or its deadline came while the outcome was unknown. An operator's decision
-    overrides the deadline. It also overrides the cancel, except for a task with an open step.
+    overrides the deadline.
     """
     step_changes = _resolve_open_step(ledger, row, verdict, actor)
     changes |= step_changes
     is_automatic = verdict.source is not None
     had_open_step = bool(step_changes)
-    if (had_open_step or is_automatic) and row.cancel_requested_at is not None:
+    if row.cancel_requested_at is not None or is_being_canceled(row):
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
     if is_automatic and row.is_past_deadline(ledger.tx.now_us):
         return TaskState.EXPIRED, changes
@@ -170,7 +171,7 @@ def _outcome_of_rerun(
     # not run ahead of the earlier tasks.
     if is_behind(row):
         raise wrong_state(row, "cannot be retried yet", BEHIND_MESSAGE)
-    changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
+    changes["available_at"] = ledger.tx.now_us
     if had_open_step:  # The interrupted attempt does not count against the retry policy.
         changes["max_attempts"] = row.max_attempts + 1
     else:  # The task gets at least one more attempt.

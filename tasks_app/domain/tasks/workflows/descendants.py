@@ -23,7 +23,7 @@ class Unfinished(NamedTuple):
     """The numbers of a task's unfinished descendants."""
 
     cancelable: int
-    unknown: int  # These cannot be canceled.
+    unknown: int  # These stay unfinished after a cancel, until they are reconciled.
     is_complete: bool  # False if the counts are lower bounds
 
 
@@ -41,25 +41,29 @@ def count_unfinished(task_id: str) -> Unfinished:
     """
     states: Counter[str] = Counter()
     parents, queries = [task_id], 0
+    canceled_unknown = 0  # Another cancel would not change these.
     with reading() as tx:
         while parents and queries < QUERIES_MAX and states.total() <= EXAMINED_MAX:
             batch, parents = parents[:_PARENTS_PER_QUERY], parents[_PARENTS_PER_QUERY:]
-            # Each row is (state, child, count). `child` is the ID of a child that has children of its own, and is NULL
-            # for all others, which are therefore counted together by state.
+            # Each row is (state, child, count, cancel requests). `child` is the ID of a child that has children of its
+            # own, and is NULL for all others, which are therefore counted together by state.
             # The left join also counts links to pruned tasks. They use up the LIMIT, so without them the total would
             # not show that the query was cut short.
             rows = tx.rows(
                 "SELECT t.state, (SELECT g.parent_id FROM orbit_child g WHERE g.parent_id = c.child_id LIMIT 1),"
-                f" COUNT(*) FROM (SELECT child_id FROM orbit_child WHERE parent_id IN ({dialect.placeholders(batch)})"
+                " COUNT(*), COUNT(t.cancel_requested_at)"
+                f" FROM (SELECT child_id FROM orbit_child WHERE parent_id IN ({dialect.placeholders(batch)})"
                 " ORDER BY parent_id DESC, child_id DESC LIMIT %s) c"
                 " LEFT JOIN orbit_task t ON t.task_id = c.child_id GROUP BY 1, 2",
                 [*batch, EXAMINED_MAX + 1 - states.total()],
             )
             queries += 1
-            for state, child_with_children, count in rows:
+            for state, child_with_children, count, requests in rows:
+                if state == TaskState.UNKNOWN:
+                    canceled_unknown += int(requests)
                 states[state] += int(count)
                 if child_with_children is not None:
                     parents.append(child_with_children)
     is_complete = not parents and states.total() <= EXAMINED_MAX
-    cancelable = sum(states[state.value] for state in CANCELABLE)
+    cancelable = sum(states[state.value] for state in CANCELABLE) - canceled_unknown
     return Unfinished(cancelable, states[TaskState.UNKNOWN.value], is_complete)

@@ -8,13 +8,14 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.queries.replay_order import chains
 from tasks_app.domain.tasks.records import idempotency_locks
 from tasks_app.domain.tasks.records.rows import TaskRow, lock_own, wrong_state
 from tasks_app.domain.tasks.workflows import steps, waits
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict, limit_reached
 from tasks_app.limits import SIGNAL_PREFIX, SIGNALS_BYTES_MAX, SIGNALS_MAX
-from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.models import IdempotencyRecord, Operation, Step, Task
 from tasks_app.observability import telemetry
 from tasks_app.states import FINAL_STATES, Action, EventType, StepState
 from tasks_app.wire.strict_json import canonical, parse_document
@@ -24,6 +25,8 @@ def signal(
     principal: Principal, task_id: str, name: str, payload: str, *, key: str, actor: Actor, reason: str | None = None
 ) -> None:
     """Records a signal. Repeating the idempotency key has no effect. `payload` is JSON text.
+
+    The signal of a task that was replayed goes to its latest replay.
 
     Raises NotFound, PermissionDenied, IdempotencyConflict, AlreadyExists (the name was sent with another key) and
     FailedPrecondition (the task has ended, or has reached a limit on signals).
@@ -41,15 +44,21 @@ def signal(
         caller = authorize(tx, principal, Action.TASKS_SIGNAL)
         # This waits for an uncommitted request with the same key, on the engines whose locking read would not.
         idempotency_locks.acquire(tx, caller.namespace_id, Operation.TASK_SIGNAL, key)
-        if _is_repeat(caller, records.select_for_update().first(), digest):
+        earlier = records.select_for_update().first()
+        is_key_free = earlier is not None and _was_discarded(earlier, task_id, name)
+        if not is_key_free and _is_repeat(caller, earlier, digest):
             return
         row = lock_own(tx, caller, task_id)
+        while row.replayed_as is not None:  # A replay has a higher ID, so this keeps the lock order.
+            row = lock_own(tx, caller, row.replayed_as)
         ledger = Ledger(tx)
+        if is_key_free:
+            records.delete()
         # Locking an absent record locks nothing, so a call with the same key may have committed while we waited.
         if _is_repeat(caller, records.first(), digest):
             return
         _deliver(ledger, row, name, payload)
-        receipt = {"task_id": task_id, "queue_id": row.queue_id, "created_at": tx.now_us}
+        receipt = {"task_id": row.task_id, "queue_id": row.queue_id, "created_at": tx.now_us}
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), digest=digest, **identity, **receipt)
         ledger.write_audit(actor, "task.signal", row, reason=reason, data={"signal": name})
         ledger.flush()
@@ -62,6 +71,19 @@ def signal(
     crash_points.point("signal.committed")
     if has_recorded:
         telemetry.SIGNALS.inc()
+
+
+def _was_discarded(record: IdempotencyRecord, task_id: str, name: str) -> bool:
+    """Whether the key has delivered this signal to a task whose unfinished replay has started over without it.
+
+    Senders derive the key from the ID that they have stored, so they could otherwise never send that signal again.
+    """
+    *originals, latest = chains([task_id], "replayed_as")[task_id]
+    if record.task_id not in originals:
+        return False
+    received = Step.objects.filter(task_id__in=[record.task_id, latest], name=SIGNAL_PREFIX + name)
+    is_missing = list(received.values_list("task_id", flat=True)) == [record.task_id]
+    return is_missing and Task.objects.filter(pk=latest, finished_at=None).exists()
 
 
 def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: bytes) -> bool:

@@ -22,12 +22,11 @@ from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE, add_cancel, require_cancelable
+from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE, add_cancel, require_cancelable, was_requested
 from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.queries.reads import children_sql
-from tasks_app.domain.tasks.queries.replay_order import in_batches
-from tasks_app.domain.tasks.records.inquiry_rows import is_being_canceled
+from tasks_app.domain.tasks.queries.replay_order import chains, in_batches
 from tasks_app.domain.tasks.records.rows import TaskRow, lock, require_visible
 from tasks_app.domain.tasks.workflows.cancel_blockers import defer_blockers
 from tasks_app.domain.tasks.workflows.children import flows_among
@@ -42,7 +41,7 @@ _TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event: the task's later chil
 
 
 class Scope(Enum):
-    """What a cancel covers. UNKNOWN descendants are always left alone."""
+    """What a cancel covers, from the narrowest to the widest."""
 
     TASK = auto()  # the task alone; a chain, a group or a chord (a *flow*) counts as CHILDREN
     CHILDREN = auto()  # also the descendants that exist now
@@ -53,11 +52,14 @@ class Outcome(Enum):
     """What a cancel did to the task that it names."""
 
     CANCELED = auto()
-    REQUESTED = auto()  # Its worker was asked to stop, or a lost atomic attempt must be checked first.
+    REQUESTED = auto()  # Its worker was asked to stop, or its outcome is unknown.
     SKIPPED = auto()  # It is not in a state that can be canceled, or the principal cannot see it.
     REFUSED = auto()  # A descendant is in a queue outside the principal's scope, so nothing was changed.
     DEFERRED = auto()  # Its tree has blockers. Repeat the cancel with `is_final`, after the first pass over all others.
     UNFINISHED = auto()  # The caller's time limit (`is_over`) was reached. Repeat the same cancel.
+
+
+_INCOMPLETE: Final = (Outcome.REFUSED, Outcome.UNFINISHED, Outcome.DEFERRED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +73,6 @@ class Cancel:
     is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # Cancel the task after its descendants, so that a filter still finds it after a crash.
-    skips_unknown: bool = False  # An UNKNOWN task is no error, and its descendants are canceled.
     spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
 
     @property
@@ -117,7 +118,46 @@ def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> int:
 def cancel_tasks(
     principal: Principal, cancels: Mapping[str, Cancel], *, is_over: Callable[[], bool] = lambda: False
 ) -> Cancellations:
-    """Cancels the named tasks. Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent."""
+    """Cancels the named tasks. Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent.
+
+    The cancel of a task that was replayed applies to its latest replay, and has the results of that replay.
+    """
+    replayed = _replay_chains(principal, cancels)
+    roots = {task_id: cancel for task_id, cancel in cancels.items() if task_id not in replayed}
+    for task_id, (*originals, latest) in replayed.items():
+        cancel = replace(cancels[task_id], revision=None)
+        if cancel.scope is not Scope.TASK:
+            roots = dict.fromkeys(originals, replace(cancel, spares_root=True)) | roots
+        roots[latest] = max(roots.get(latest, cancel), cancel, key=lambda candidate: candidate.scope.value)
+    done = _cancel_trees(principal, roots, is_over)
+
+    named = Cancellations(descendants=done.descendants)
+    for task_id in cancels:
+        chain = [member for member in replayed.get(task_id, [task_id]) if member in roots]
+        outcomes = [done.outcomes[member] for member in chain]
+        named.outcomes[task_id] = next((outcome for outcome in _INCOMPLETE if outcome in outcomes), outcomes[-1])
+        errors = [done.errors[member] for member in chain if member in done.errors]
+        if errors:
+            named.errors[task_id] = errors[-1]
+    return named
+
+
+def _replay_chains(principal: Principal, cancels: Mapping[str, Cancel]) -> dict[str, list[str]]:
+    """Returns each named task that was replayed, followed by its replays.
+
+    A task whose revision does not match is left out, so that the check under its lock refuses the cancel.
+    """
+    replayed = []
+    for batch in in_batches([task_id for task_id, cancel in cancels.items() if not cancel.spares_root]):
+        rows = with_ids(Task, batch).filter(replayed_as__isnull=False).values_list("pk", "namespace_id", "revision")
+        for task_id, namespace_id, revision in rows:
+            if namespace_id == principal.namespace_id and cancels[task_id].revision in (None, revision):
+                replayed.append(task_id)
+    return chains(replayed, "replayed_as")
+
+
+def _cancel_trees(principal: Principal, cancels: Mapping[str, Cancel], is_over: Callable[[], bool]) -> Cancellations:
+    """Makes both passes over the roots and their descendants."""
     flows = flows_among([task_id for task_id, cancel in cancels.items() if cancel.scope is Scope.TASK])
     cancels = dict(cancels)
     for task_id in flows:  # A chain, group or chord is always canceled with its children.
@@ -304,23 +344,20 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
     if row.state is TaskState.RUNNING and not cancel.stops_running:
         raise FailedPrecondition("the task has started since it was selected")
     is_tree_of_ended_task = cancel.covers_tree and cancel.revision is None and row.state in FINAL_STATES
-    is_skipped = cancel.skips_unknown and row.state is TaskState.UNKNOWN
-    if not (cancel.spares_root or is_tree_of_ended_task or is_skipped):
+    if not (cancel.spares_root or is_tree_of_ended_task):
         require_cancelable(row, cancel.revision)
 
 
 def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
-    """Cancels a locked task, unless it has ended or is UNKNOWN."""
-    was_asked_to_stop = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
-    if was_asked_to_stop:
+    """Cancels a locked task, unless it has ended."""
+    if was_requested(row):
         if cancel.covers_tree:
             _add_tree_mark(ledger, row)
         return Outcome.REQUESTED
     if row.state in CANCELABLE:
         request_data = {_TREE_MARK: True} if cancel.covers_tree else None
         add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
-    # `is_being_canceled` means that the task is UNKNOWN only until a worker confirms an earlier cancel.
-    elif row.state is not TaskState.CANCELED and not is_being_canceled(row):
+    elif row.state is not TaskState.CANCELED:
         return Outcome.SKIPPED
     # `add_cancel` has updated the row. A running task is still RUNNING, because its worker must stop it.
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED

@@ -16,61 +16,26 @@ from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.records.inquiry_rows import open_inquiry
 from tasks_app.domain.tasks.records.rows import lock_own
-from tasks_app.domain.tasks.unknown.inquiries import answering, asking, late_results
+from tasks_app.domain.tasks.unknown.inquiries import asking, late_results
 from tasks_app.domain.tasks.unknown.inquiries.status import needs_person
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.errors import FailedPrecondition, Unauthenticated
-from tasks_app.models import AuditEntry, Handler, Inquiry, Task
+from tasks_app.models import AuditEntry, Inquiry, Task
 from tasks_app.rules.attempt_items import UNDECLARED, Answer, Declaration, ErrorReport, StartItem, StepEvent, StepItem
 from tasks_app.rules.endings import Report
-from tasks_app.rules.inquiries import Call, Reply, Respondent
+from tasks_app.rules.inquiries import Call
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Finding, InquiryKind, TaskState
+from tests.support.domain.inquiries import ATOMIC, RECONCILES, Worker, let_pass
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant
 
 S = TaskState
-RECONCILES, ATOMIC = Declaration(reconcile_after_ms=120_000), Declaration(is_atomic=True)
 SLOW_RETRY = RetryPolicy.safe(max_attempts=3, initial_backoff_ms=600_000, max_backoff_ms=600_000)
 TOO_LARGE = json.dumps("x" * 600_000)
-
-
-class Worker:
-    """A worker that declares the same for all handlers."""
-
-    def __init__(self, tenant: Tenant, declared: Declaration) -> None:
-        self.tenant, self.declared = tenant, declared
-
-    @property
-    def respondent(self) -> Respondent:
-        handlers = dict.fromkeys(Handler.objects.values_list("pk", flat=True), self.declared)
-        return Respondent(self.tenant.credential_id, "worker", (self.tenant.queue_id,), handlers)
-
-    def start(self) -> Offer:
-        offer = f.claim_one(self.tenant, supports_steps=True)
-        starter = f.starter(self.tenant, supports_steps=True, declarations=self.respondent.handlers)
-        assert attempts.move([StartItem(f.held(offer), starter)])[0].answer is Answer.STARTED
-        return offer
-
-    def run(self, **fields: Any) -> Offer:
-        f.submit(self.tenant, **fields)
-        return self.start()
-
-    def lose(self, **fields: Any) -> Offer:
-        offer = self.run(**fields)
-        f.lose(offer)
-        return offer
-
-    def take(self) -> asking.Question | None:
-        return asking.take(self.respondent)
-
-    def answer(self, finding: Finding, question: asking.Question | None = None, **more: Any) -> Answer:
-        question = question or self.take()
-        assert question is not None
-        return answering.answer(self.respondent, Reply(f.id_of(question.about), question.call, finding, **more)).status
 
 
 @pytest.fixture(autouse=True)
@@ -86,12 +51,6 @@ def worker(tenant: Tenant) -> Worker:
 @pytest.fixture
 def atomic(tenant: Tenant) -> Worker:
     return Worker(tenant, ATOMIC)
-
-
-def let_pass(seconds: int) -> None:
-    columns = ("opened_at", "heard_at", "runs_until", "due_at")
-    f.execute("UPDATE orbit_inquiry SET " + ", ".join(f"{name} = {name} - {seconds * f.SECOND}" for name in columns))
-    f.execute(f"UPDATE orbit_task SET updated_at = updated_at - {seconds * f.SECOND}")
 
 
 def is_left_to_operator(task: f.Task) -> bool:
@@ -235,10 +194,10 @@ def test_a_stopped_task_is_not_restarted(tenant: Tenant, worker: Worker, end: S,
     assert f.state(task) is end
 
 
-def test_a_child_of_a_canceled_family_is_not_restarted(tenant: Tenant, worker: Worker):
+def test_a_child_of_a_canceled_parent_is_not_restarted(tenant: Tenant, worker: Worker):
     parent = worker.run()
     child = worker.lose(**f.child_of(parent))
-    cancel_family(tenant, parent)
+    f.cancel(tenant, parent)
     let_pass(120)
     worker.answer(Finding.NOT_DONE)
     assert is_left_to_operator(child)

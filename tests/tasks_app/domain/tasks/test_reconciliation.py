@@ -70,9 +70,8 @@ def test_a_retry_goes_through_its_key_like_any_other_waiter(tenant: Tenant):
     assert f.row(offer).lane == Lane.HELD
 
 
-def test_a_retry_takes_precedence_over_a_passed_deadline_and_a_cancel(tenant: Tenant):
+def test_a_retry_takes_precedence_over_a_passed_deadline(tenant: Tenant):
     offer = f.running(tenant, expires_in_ms=3_600_000)
-    f.cancel(tenant, offer)
     f.pass_deadline(offer)
     f.lose(offer)
     assert f.state(offer) is S.UNKNOWN

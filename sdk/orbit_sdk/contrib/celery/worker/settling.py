@@ -185,7 +185,7 @@ class Settlement:
             # gets another attempt, which continues from the delivery. That is safe only if the stored ending is the
             # latest attempt's: a later attempt might have run the function without leaving a trace.
             elif delivery.attempt == task.attempts and not _is_restored(task):
-                # The decision RETRY withdraws a request to cancel, so the delivery is revoked first.
+                # After a request to cancel, RETRY ends the task, and no attempt revokes the delivery.
                 if ending.state is State.WAITING and task.cancel_requested:
                     requests.revoke(self._request(task.handler, task.payload), delivery, "revoked")
                 decide(Decision.RETRY)

@@ -113,7 +113,7 @@ def _verdict(inquiry: Inquiry, reply: Reply, worker_name: str) -> Verdict:
 def _has_canceled_ancestor(row: TaskRow) -> bool:
     """Whether the task's parent, or one further up, was canceled or asked to stop.
 
-    Canceling a tree skips its UNKNOWN tasks, so only an operator can tell whether this one is still wanted.
+    That cancel has not reached this task, so only an operator can tell whether this one is still wanted.
     """
     task_id = row.parent_task_id
     ancestors = Task.objects.only("state", "cancel_requested_at", "parent_task_id")

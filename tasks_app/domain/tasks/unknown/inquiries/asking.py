@@ -77,7 +77,8 @@ def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
 
     A server of a release without inquiries leaves the inquiry open when it reconciles the task.
     """
-    unchanged = Task.objects.filter(pk=inquiry.pk, state=TaskState.UNKNOWN, updated_at__lte=inquiry.opened_at)
+    is_untouched_or_canceled = Q(updated_at__lte=inquiry.opened_at) | Q(cancel_requested_at__isnull=False)
+    unchanged = Task.objects.filter(is_untouched_or_canceled, pk=inquiry.pk, state=TaskState.UNKNOWN)
     is_decided = not unchanged.exists()
     if is_decided:
         tx.execute(*close_statement(inquiry.pk))

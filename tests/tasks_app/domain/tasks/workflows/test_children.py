@@ -154,13 +154,13 @@ def test_a_child_that_ends_before_the_newest_one_leaves_its_parent_alone(tenant:
     assert not [query["sql"] for query in queries if "UPDATE" in query["sql"]], "neither locked nor written"
 
 
-def test_a_family_is_canceled_but_for_what_nobody_knows(tenant: Tenant):
+def test_a_family_is_canceled_and_an_unknown_member_keeps_its_state(tenant: Tenant):
     parent_id, (unknown, running) = family(tenant, 2)
     grandchild = f.submit_child(tenant, running)
     f.finish(unknown, Report.UNKNOWN, error_code="X", error_message="x")
     revision = f.row(parent_id).revision
     canceled = cancel_task(tenant.principal, parent_id, Cancel(SYSTEM, scope=Scope.CHILDREN, revision=revision))
-    assert canceled == 2
+    assert canceled == 3
     assert [f.state(task_id) for task_id in (parent_id, grandchild)] == [TaskState.CANCELED] * 2
     assert f.row(running).cancel_requested_at is not None
     assert f.state(unknown) is TaskState.UNKNOWN

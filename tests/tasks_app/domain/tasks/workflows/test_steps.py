@@ -244,10 +244,8 @@ def test_continue_without_an_open_step_names_the_other_decisions(tenant: Tenant)
         f.reconcile(tenant, offer, Decision.CONTINUE, step="charge")
 
 
-def test_refusing_to_cancel_or_replay_an_unknown_task_suggests_reconciling(tenant: Tenant):
+def test_refusing_to_replay_an_unknown_task_suggests_reconciling(tenant: Tenant):
     task_id = left_open(tenant)
-    with f.refused(FailedPrecondition, "UNKNOWN cannot be canceled; reconcile it instead"):
-        f.cancel(tenant, task_id)
     with f.refused(FailedPrecondition, "UNKNOWN cannot be replayed; reconcile it first"):
         replays.replay(tenant.principal, task_id, key="again")
 

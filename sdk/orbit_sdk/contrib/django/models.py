@@ -76,6 +76,9 @@ class OutboxEntry(models.Model):
     traceparent: OptionalText = models.CharField(
         max_length=55, null=True, blank=True, help_text="the W3C trace context in which it was written"
     )
+    is_refusal_reported: models.BooleanField[bool | None, bool | None] = models.BooleanField(
+        null=True, blank=True, help_text="true if on_failure was enqueued and nobody has resent it since"
+    )
 
     objects: models.Manager[OutboxEntry] = models.Manager()
 

@@ -435,7 +435,9 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     # A debounced entry that a newer call has replaced is REFUSED too, and must stay so. It has the lowest possible
     # `fairness_hash`, BEFORE_ALL_KEYS, so this condition excludes it in a way that can use an index.
     refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)
-    count = refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
+    count = refused.update(
+        state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now, is_refusal_reported=None
+    )
     if count:
         wake_relay_on_commit(refused.db, destination)
     return count

@@ -155,12 +155,15 @@ def _caused_by_cancels(
 
 
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
-    """Return whether the task has the tag, and was canceled or asked to stop. `task_id` can be a reference."""
+    """Return whether the task has the tag, and was canceled or asked to stop. `task_id` can be a reference.
+
+    A refused entry counts too. It is about to be canceled, and its cancel causes no follow-up of its own.
+    """
     task = _find(reader, task_id)
-    if task is not None:
-        return tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested)
+    if task is not None and tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested):
+        return True
     entry = entries.find(task_id)
-    return entry is not None and entry.error_code == CANCELED and tag in tags_in(entry.request)
+    return entry is not None and entry.state == OutboxState.REFUSED and tag in tags_in(entry.request)
 
 
 def _find(reader: TaskReader, task_id: str) -> Task | None:

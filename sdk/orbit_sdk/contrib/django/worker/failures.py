@@ -10,6 +10,7 @@ job then calls `FailedTasks.check` regularly, which does this for each failure:
 The follower's idempotency key prevents a duplicate after a crash, or when several processes handle the same failure.
 
 A call can also fail in the outbox, before Orbit has a task. `failed_entries` finds those, and they are followed too.
+A refused entry can be canceled afterwards. That call has failed already, so its cancel is not followed.
 """
 
 import logging
@@ -20,6 +21,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from django.db import Error as DatabaseError
+from django.db.models import Q
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
@@ -29,7 +31,7 @@ from orbit_sdk.contrib.django.defining.payloads import declared_task, read_paylo
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
 from orbit_sdk.contrib.django.defining.tenants import following
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry
+from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
 from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
@@ -146,11 +148,22 @@ class FailedTasks:
             task = task_with_payload(self._client, task_id)
         except NotFound:
             _log.error("The on_failure task of task %s is skipped: retention has deleted that task.", task_id)
-        else:
-            self._follow(_failure_of_task(task, restored))
+            return
+        entry = _entry_of_canceled(task)
+        if entry is None or not entry.is_refusal_reported:
+            self._follow(_failure_of_task(task, entry, restored))
 
     def _follow_entry(self, entry: OutboxEntry, restored: RestoredEntries) -> None:
+        is_canceled = entry.error_code in (CANCELED, CANCEL_REFUSED)
+        if is_canceled and entry.is_refusal_reported:
+            return
         self._follow(_failure_of_entry(entry, restored))
+        if not is_canceled:
+            # The entry may have been canceled since it was read. If it was resent instead, it can fail again.
+            is_not_resent = Q(updated_at=entry.updated_at) | Q(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+            OutboxEntry.objects.using(entries.database()).filter(is_not_resent, pk=entry.pk).update(
+                is_refusal_reported=True
+            )
 
     def _unconfirmed(self, *, after: str | None = None) -> list[str]:
         """Start or renew the watches, and return a page of the IDs of failed tasks that no worker has confirmed."""
@@ -226,7 +239,14 @@ def _read_task_ids(answer: Answer) -> list[str]:
     return task_ids
 
 
-def _failure_of_task(task: Task, restored: RestoredEntries) -> _Failure:
+def _failure_of_task(task: Task, entry: OutboxEntry | None, restored: RestoredEntries) -> _Failure:
+    """Return the failure of a task in Orbit. `entry` is the result of `_entry_of_canceled`."""
+    # A restore token warns Orbit that the follower may have run already. Usually the task has the token itself. But a
+    # delayed call may still have been in the outbox during the recovery. Orbit then takes it for a new task and gives
+    # it no token, and only the entry shows that the call is older.
+    restore_token = restore_token_of(task)
+    if restore_token is None and entry is not None:
+        restore_token = restored.token_of(entry.request, entry.created_at)
     return _Failure(
         key=f"failed:{task.task_id}",
         id=task.task_id,
@@ -236,26 +256,19 @@ def _failure_of_task(task: Task, restored: RestoredEntries) -> _Failure:
         tags=task.tags,
         state=str(task.state),
         error=None if task.error is None else {"code": task.error.code, "message": task.error.message},
-        restore_token=restore_token_of(task) or _token_of_canceled_call(task, restored),
+        restore_token=restore_token,
     )
 
 
-def _token_of_canceled_call(task: Task, restored: RestoredEntries) -> str | None:
-    """Return the restore token for a canceled task's follower, judging by the task's outbox entry.
-
-    The token warns Orbit that the follower may have run already, before a restore from a backup lost the record of
-    that. Usually the task has the token itself. But a delayed call may still have been in the outbox during the
-    recovery. Orbit then takes it for a new task and gives it no token, and only the entry shows that the call is older.
-    """
+def _entry_of_canceled(task: Task) -> OutboxEntry | None:
+    """Return the task's outbox entry, if the task was canceled and has one."""
     if task.state is not TaskState.CANCELED:
         return None
     call = read_payload(task.payload)
     if call is None or not call.reference:
         return None
     entry = entries.find(call.reference)
-    if entry is None or entry.task_id != task.task_id:
-        return None
-    return restored.token_of(entry.request, entry.created_at)
+    return entry if entry is not None and entry.task_id == task.task_id else None
 
 
 def _failure_of_entry(entry: OutboxEntry, restored: RestoredEntries) -> _Failure:

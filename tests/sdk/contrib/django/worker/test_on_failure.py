@@ -140,6 +140,62 @@ def test_it_runs_for_a_canceled_entry_that_orbit_cannot_accept(orbit, exporting)
     assert states(orbit) == ["CANCELED"]
 
 
+@pytest.fixture(params=["conflict", "missing queue"])
+def refused_with_tag(request, orbit, exporting):
+    """A refused call. Orbit accepts the placeholder that cancels it only if the cause was not a conflict."""
+    orbit.run_pending()  # A worker watches for failures from now on.
+    tagged = exporting.using(tags="order:7")
+    if request.param == "conflict":
+        sent(orbit, exporting.using(key="taken").enqueue("good"))
+        OutboxEntry.objects.filter(key="taken").delete()
+        result = tagged.using(key="taken").enqueue("refused")
+        Relay(orbit).run_once()
+    else:
+        result = tagged.enqueue("refused")
+        OutboxEntry.objects.update(state="REFUSED", error_code="NOT_FOUND", error_message="no such queue")
+    return result
+
+
+def cancel_by_tag(result):
+    result.task.get_backend().cancel_all(tag="order:7")
+
+
+@pytest.mark.parametrize("cancel", [cancel_by_tag, lambda result: result.cancel()], ids=["cancel_all", "cancel"])
+def test_a_cancel_after_a_refusal_causes_no_second_call(orbit, refused_with_tag, cancel):
+    assert states(orbit) == ["REFUSED"]
+    OutboxEntry.objects.filter(key__startswith="failed:").delete()  # as retention does
+
+    cancel(refused_with_tag)
+
+    assert states(orbit) == ["REFUSED"]
+
+
+def test_a_cancel_causes_the_call_if_no_worker_has_seen_the_refusal(orbit, refused_with_tag):
+    cancel_by_tag(refused_with_tag)
+
+    assert states(orbit) == ["CANCELED"]
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_cancel_all_spares_the_call_for_a_refusal(orbit, exporting, refused_with_tag, is_sent):
+    FailedTasks(orbit, "default", lambda: [exporting.module_path]).run_once()
+    if is_sent:
+        Relay(orbit).run_once()
+
+    cancel_by_tag(refused_with_tag)
+
+    assert states(orbit) == ["REFUSED"]
+
+
+def test_a_cancel_after_an_entry_was_resent_causes_another_call(orbit, refused_with_tag):
+    assert states(orbit) == ["REFUSED"]
+    Relay(orbit).retry_refused()
+
+    cancel_by_tag(refused_with_tag)
+
+    assert states(orbit) == ["REFUSED", "CANCELED"]
+
+
 def test_a_refusal_waits_for_a_worker_and_is_then_forgotten(orbit, exporting):
     orbit.run_pending()
     FeedPosition.objects.exclude(pk=1).update(cursor=(datetime.now(UTC) - timedelta(days=3)).isoformat())

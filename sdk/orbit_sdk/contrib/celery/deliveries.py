@@ -218,7 +218,9 @@ def _recreate(ctx: Context, reference: str) -> None:
         starts_at=time.time(),
         check_at=time.time(),
     )
-    delivery.id_digest = reference_of(message_of(delivery, ctx.task.payload).id)  # `reference_of` hashes any text.
+    message = message_of(delivery, ctx.task.payload)
+    delivery.id_digest = reference_of(message.id)  # `reference_of` hashes any text.
+    delivery.tenant = message.tenant
     Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
 
 

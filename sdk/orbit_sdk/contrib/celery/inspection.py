@@ -28,6 +28,7 @@ from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State, Worker
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
+from orbit_sdk.contrib.celery.tenants import visible
 from orbit_sdk.contrib.django.heartbeat_files import HeartbeatFile
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.jsoncodec import decode
@@ -113,7 +114,7 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
 def _running(node: Node) -> QuerySet[Delivery]:
     """Return the deliveries that the node is running, including those whose slow hooks have not returned."""
     running = Q(state=State.RUNNING, worker__in=node.workers) | Q(reference__in=list(node.in_hooks))
-    return Delivery.objects.filter(running).order_by("starts_at")
+    return visible(Delivery.objects.filter(running)).order_by("starts_at")
 
 
 def _waiting(node: Node) -> QuerySet[Delivery]:
@@ -124,7 +125,7 @@ def _waiting(node: Node) -> QuerySet[Delivery]:
     """
     earlier_nodes = [other for other in nodes() if other.name < node.name]
     queues = node.queues.difference(*(other.queues for other in earlier_nodes))
-    return deliveries.waiting().filter(queue__in=queues).order_by("starts_at")
+    return visible(deliveries.waiting()).filter(queue__in=queues).order_by("starts_at")
 
 
 def _active(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:

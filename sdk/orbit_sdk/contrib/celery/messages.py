@@ -33,6 +33,7 @@ from orbit_sdk.shared import celery_calls
 
 VERSION = celery_calls.VERSION
 SECRECY = "orbit_secrecy"  # the property of a message that has a `Secrecy`
+TENANT = "orbit_tenant"  # the property that has the value for `Delivery.tenant`
 _REPR_CHARACTERS_MAX = 2000
 JSON = "application/json"
 _ENVELOPE_LEVELS = 5  # the most levels of JSON nesting that a request or a frame adds around a payload or a result
@@ -68,6 +69,10 @@ class Message:
     @property
     def secrecy(self) -> str | None:
         return self.properties.get(SECRECY)
+
+    @property
+    def tenant(self) -> str | None:
+        return self.properties.get(TENANT)
 
     def eta(self, zone: tzinfo) -> datetime | None:
         text = self.headers.get("eta")

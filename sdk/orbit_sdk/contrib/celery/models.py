@@ -73,6 +73,8 @@ class Delivery(models.Model):
     # A `Revocation` applies to this delivery unless it had already expired at this time. The database's default is for
     # older releases, which omit the column.
     origin_at: Seconds = models.FloatField(default=time.time, db_default=0.0, help_text="when its canvas was sent")
+    # The project's tenant. It is empty for a task without one, and NULL if the sender did not know about tenants.
+    tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="by the option CURRENT_TENANT")
 
     # The follower takes the rows whose `check_at` has passed, and the urgent ones first.
     check_at: Seconds = models.FloatField(help_text="when it is next compared with Orbit's task")
@@ -101,11 +103,15 @@ class Revocation(models.Model):
     id_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of Celery's task ID")
     signal: Integer = models.SmallIntegerField(default=0, help_text="for a running task; 0 lets it finish")
     revoked_at: Seconds = models.FloatField(db_index=True)
+    # A tenant's revocation spares the tasks of others. Its `id_digest` is derived from these two fields.
+    tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="that was active at the revoke")
+    subject: OptionalText = models.CharField(max_length=32, null=True, help_text="a digest of the ID or stamp")
 
     objects: models.Manager[Revocation] = InOutboxDatabase()
 
     class Meta:
         default_permissions = ()
+        indexes = [models.Index(fields=["subject"], name="orbit_revocation_subject")]
 
 
 class RateLimit(models.Model):

@@ -4,7 +4,8 @@ A cancel alone is not enough for a revoke. The ID may belong to a later step of 
 a revoke also stores a `Revocation`, and every attempt looks for one before it starts (`revoked_at`).
 
 Tasks can be revoked by their Celery ID, or together by a *stamp*, which is a header that they share. A `Revocation` is
-stored under the *digest* of the ID or stamp, which is the hash that `reference_of` computes.
+stored under the *digest* of the ID or stamp, which is the hash that `reference_of` computes. While one of the
+project's tenants is active, only its tasks are affected.
 
 Celery's results for the canceled tasks are stored later, by a job of the worker: the *follower* (`worker/follower.py`).
 """
@@ -19,11 +20,11 @@ from typing import Any
 from celery import Celery, states
 from celery.backends.base import DisabledBackend
 from django.db import connections, transaction
-from django.db.models import Min
+from django.db.models import Min, Q, QuerySet
 from django.utils import timezone
 from kombu.utils import json as kombu_json
 
-from orbit_sdk.contrib.celery import bulk, deliveries, inspection, stages, statements
+from orbit_sdk.contrib.celery import bulk, deliveries, inspection, stages, tenants
 from orbit_sdk.contrib.celery.isolation import read_committed
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, Revocation, State
 from orbit_sdk.contrib.celery.project import orbit_backend
@@ -61,7 +62,9 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
     """Revoke up to CANCELS_MAX IDs, in the open transaction of the database `alias`."""
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
     _record(by_digest, signal)
-    with_these_ids = Delivery.objects.filter(id_digest__in=by_digest).only("id_digest", "state", "task_id")
+    with_these_ids = tenants.visible(Delivery.objects.filter(id_digest__in=by_digest)).only(
+        "id_digest", "state", "task_id"
+    )
     unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
     _cancel(unfinished, "revoked")
     # Each remaining ID has either ended already, or has not been sent yet.
@@ -74,11 +77,15 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
 def _record(digests: Collection[str], signal: int) -> None:
     """Insert or renew a `Revocation` for each digest. If `signal` is 0, a recent revocation keeps its signal."""
     now, features = time.time(), connections[entries.database()].features
-    earlier = Revocation.objects.filter(pk__in=digests)
+    tenant = tenants.current_scope().tenant
+    subjects: dict[str, str | None] = dict.fromkeys(digests)  # by primary key
+    if tenant is not None:
+        subjects = {reference_of(kombu_json.dumps(["tenant", tenant, digest])): digest for digest in digests}
+    earlier = Revocation.objects.filter(pk__in=subjects)
     recent_signals = {row.pk: row.signal for row in earlier if row.revoked_at >= now - KEEP_SECONDS}
     rows = [
-        Revocation(id_digest=digest, signal=signal or recent_signals.get(digest, 0), revoked_at=now)
-        for digest in sorted(digests)
+        Revocation(pk=key, signal=signal or recent_signals.get(key, 0), revoked_at=now, tenant=tenant, subject=subject)
+        for key, subject in sorted(subjects.items(), key=lambda item: item[1] or item[0])
     ]
     Revocation.objects.bulk_create(
         rows,
@@ -118,7 +125,8 @@ def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[s
         _record(digests, signal=0)
     if not signal:
         return []
-    running = [call.message for call in inspection.calls(Delivery.objects.filter(state=State.RUNNING))]
+    running_deliveries = tenants.visible(Delivery.objects.filter(state=State.RUNNING))
+    running = [call.message for call in inspection.calls(running_deliveries)]
     celery_ids = [message.id for message in running if digests & _digests_of(message.headers.get("stamps") or {})]
     revoke(app, celery_ids, signal)
     return celery_ids
@@ -137,7 +145,8 @@ def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
 
 def purge(queue: str) -> int:
     """Cancel the Celery tasks that wait in a queue, and return their number."""
-    waiting = deliveries.waiting().filter(queue=queue).order_by("starts_at")  # the order in which workers take them
+    # Workers take them in this order.
+    waiting = tenants.visible(deliveries.waiting()).filter(queue=queue).order_by("starts_at")
     due_by = math.inf
     # With a broker, a running worker fetches the tasks with an ETA early, so a purge does not reach them. To match
     # that, only due tasks are purged while a worker serves the queue.
@@ -208,17 +217,28 @@ def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
     if delivery.may_be_revoked:
         digests.add(delivery.id_digest)
     if digests:
-        applying = Revocation.objects.filter(pk__in=digests, revoked_at__gte=delivery.origin_at - KEEP_SECONDS)
+        applying = _revocations_of(digests, delivery.tenant).filter(revoked_at__gte=delivery.origin_at - KEEP_SECONDS)
         times += applying.values_list("revoked_at", flat=True)
     return max(filter(None, times), default=None)
 
 
-def find(celery_id: object) -> Revocation | None:
+def find(celery_id: object, tenant: str | None) -> Revocation | None:
     """Return the revocation of a Celery ID, or None. One that is older than KEEP_SECONDS comes without its signal."""
-    revocation = statements.find(Revocation, reference_of(str(celery_id)))
-    if revocation is not None and revocation.revoked_at < time.time() - KEEP_SECONDS:
-        revocation.signal = 0  # It was not meant for a later task with the same ID.
-    return revocation
+    found = list(_revocations_of([reference_of(str(celery_id))], tenant))
+    for revocation in found:
+        if revocation.revoked_at < time.time() - KEEP_SECONDS:
+            revocation.signal = 0  # It was not meant for a later task with the same ID.
+    return max(found, key=lambda revocation: (bool(revocation.signal), revocation.revoked_at), default=None)
+
+
+def _revocations_of(digests: Collection[str], tenant: str | None) -> QuerySet[Revocation]:
+    """Return the revocations of these IDs or stamps that apply to a task with this `Delivery.tenant`."""
+    applies = Q(pk__in=digests)  # those that were made while no tenant was active
+    if tenant is None:  # The task may belong to any tenant.
+        applies |= Q(subject__in=digests)
+    elif tenant:
+        applies |= Q(subject__in=digests) & tenants.owned_by(tenant)
+    return Revocation.objects.filter(applies)
 
 
 def prune() -> None:

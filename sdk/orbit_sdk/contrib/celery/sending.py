@@ -19,7 +19,7 @@ from functools import cache, partial
 from celery import Celery
 from django.db import transaction
 
-from orbit_sdk.contrib.celery import beat, origins, statements
+from orbit_sdk.contrib.celery import beat, origins, statements, tenants
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
@@ -27,10 +27,10 @@ from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend, warn_about_choice
 from orbit_sdk.contrib.celery.reconnection import reconnecting
 from orbit_sdk.contrib.celery.secrecy import classified, masking_errors_of
-from orbit_sdk.contrib.celery.tenants import within_tenant
 from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.contrib.celery.transactions import note_sent
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
+from orbit_sdk.contrib.django.defining.tenants import Scope
 from orbit_sdk.contrib.django.outbox import batches, entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import ConfigError
@@ -64,7 +64,8 @@ _defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold",
 
 def send(message: Message, queue: str) -> None:
     """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
-    prepare = partial(_prepare, message, queue)
+    scope = tenants.current_scope()  # The project may keep its active tenant in this thread.
+    prepare = partial(_prepare, tenants.marked(message, scope), queue, scope)
     # `outside_event_loop` moves the call to another thread if this one runs an event loop. `reconnecting` repeats
     # `prepare` once if the database connection is lost.
     outgoing = outside_event_loop(partial(reconnecting, prepare))
@@ -104,6 +105,7 @@ def write(outgoing: Outgoing) -> None:
         id_digest=reference_of(outgoing.message.id),  # `reference_of` hashes any text.
         queue=submission.queue,
         origin_at=origins.current(),  # when the chain, group or chord that this message continues was sent, or now
+        tenant=origins.tenant_for(outgoing.message.tenant),
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,
@@ -127,7 +129,7 @@ def _write_if_missing(outgoing: Outgoing) -> None:
         write(outgoing)
 
 
-def _prepare(message: Message, queue: str) -> Outgoing:
+def _prepare(message: Message, queue: str, scope: Scope) -> Outgoing:
     """Classify and validate the message, and give it a new idempotency key. Raises ConfigError."""
     if "orbit" in message.properties:
         raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
@@ -136,7 +138,7 @@ def _prepare(message: Message, queue: str) -> Outgoing:
     warn_about_choice(app)  # It warns once if the project has several Celery apps and has not chosen one.
     message = classified(app, message)  # This marks the message if its arguments are sensitive or hidden.
     with masking_errors_of(message):
-        return Outgoing(message, key, _submission(app, message, queue, key))
+        return Outgoing(message, key, scope.submission(_submission(app, message, queue, key)))
 
 
 def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTask:
@@ -160,7 +162,7 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
             submission = options.apply(submission, (), {})
     check_submission(submission)
     # If a header names one of the project's tenants, the unique key is made specific to that tenant.
-    return within_tenant(submission, message, app)
+    return tenants.within_tenant(submission, message, app)
 
 
 def priority_order(app: Celery) -> str | None:

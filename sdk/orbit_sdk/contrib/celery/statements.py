@@ -61,7 +61,10 @@ def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Deliv
     databases read the row first, and then update it if it still matches.
     """
     connection, table = connections[entries.database()], Delivery._meta.db_table
-    is_revoked = f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.id_digest = {table}.id_digest)"
+    is_revoked = " OR ".join(
+        f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.{column} = {table}.id_digest)"
+        for column in ("id_digest", "subject")
+    )
     columns = ", ".join([*map(connection.ops.quote_name, _columns(Delivery)), is_revoked])
     can_return = connection.vendor == "postgresql"
     with connection.cursor() as cursor:

@@ -1,23 +1,105 @@
-"""Keeps the calls of different tenants from joining each other's unique tasks.
+"""Keeps the Celery tasks of the project's own tenants apart.
 
-These are the project's own tenants, not Orbit's. A message names its tenant in a header.
+With the option CURRENT_TENANT, a message gets the active tenant, as a Django task does. A project can also name a
+tenant in a header, and activate it in a receiver of `task_prerun`, as tenant-schemas-celery does.
 """
 
+import logging
+import re
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 
-from celery import Celery
+from celery import Celery, signals, states
+from celery.worker.request import Request
+from django.db import InterfaceError, OperationalError
+from django.db.models import Q, QuerySet
 from kombu.utils import json
 
-from orbit_sdk.contrib.celery.messages import Message
+from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery.messages import TENANT, Message
+from orbit_sdk.contrib.celery.models import Delivery
+from orbit_sdk.contrib.celery.project import orbit_backend
+from orbit_sdk.contrib.django.defining import tenant_activation, tenants
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 
+_log = logging.getLogger("orbit_sdk.celery")
 SCHEMA_HEADER = "_schema_name"  # of tenant-schemas-celery
 
 
+def current_scope() -> tenants.Scope:
+    return tenants.current_scope(orbit_backend().options)
+
+
+def marked(message: Message, scope: tenants.Scope) -> Message:
+    """Return the message with the scope's tenant in its properties, if the backend has the option."""
+    if orbit_backend().options.get("CURRENT_TENANT") is None:
+        return message
+    return replace(message, properties={**message.properties, TENANT: scope.tenant or ""})
+
+
+def of_request(request: Request) -> str | None:
+    """Return the tenant of the request's message, in the form of `Delivery.tenant`."""
+    tenant: str | None = request.message.properties.get(TENANT)
+    return tenant
+
+
+def visible(deliveries: QuerySet[Delivery]) -> QuerySet[Delivery]:
+    """Leave out the deliveries of other tenants, and those without one, if a tenant is active.
+
+    A delivery whose tenant is unknown may be the caller's, so it stays.
+    """
+    tenant = current_scope().tenant
+    return deliveries if tenant is None else deliveries.filter(owned_by(tenant) | Q(tenant=None))
+
+
+def owned_by(tenant: str) -> Q:
+    """Return the condition for a tenant's rows. A database's collation may ignore case, and a regex does not."""
+    return Q(tenant=tenant, tenant__regex=re.escape(tenant))
+
+
+def activated(request: Request, attempt: object = None) -> AbstractContextManager[None]:
+    """Return a context manager that activates the request's tenant. `attempt` is the worker's context."""
+    return tenant_activation.activated(orbit_backend().options, of_request(request) or None, attempt)
+
+
+@contextmanager
+def activated_if_possible(request: Request) -> Iterator[None]:
+    """Like `activated`, for storing an ending. That must work even if the project has deleted the tenant."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(activated(request))
+        except (OperationalError, InterfaceError):  # The caller tries again after an outage.
+            raise
+        except Exception:  # A middleware can raise anything.
+            _log.exception("The tenant of task %s cannot be activated for its hooks.", request.id)
+            stack.enter_context(tenants.defaulting_to(str(of_request(request))))
+        yield
+
+
+@contextmanager
+def activated_by_headers(request: Request) -> Iterator[None]:
+    """Send `task_prerun` and `task_postrun` around the block, if a header names the request's tenant."""
+    task = request.task
+    if all(request.request_dict.get(name) is None for name in tenant_headers(request.app)):
+        yield
+        return
+    call = {"sender": task, "task_id": request.id, "task": task, "args": request.args, "kwargs": request.kwargs}
+    task.request_stack.push(internals.context_of(request))
+    try:
+        for _, response in signals.task_prerun.send(**call):
+            if isinstance(response, Exception):  # Celery only logs it, but the tenant may not be active.
+                raise response
+        yield
+    finally:
+        signals.task_postrun.send(**call, retval=None, state=states.STARTED)
+        task.request_stack.pop()
+
+
 def within_tenant(submission: SubmitTask, message: Message, app: Celery) -> SubmitTask:
-    """Return the submission with the message's tenant mixed into its unique key, if it has both.
+    """Return the submission with the tenant in the message's headers mixed into its unique key, if it has both.
 
     Other headers do not count, because tracing changes them for each call. The key's format must never change.
     """

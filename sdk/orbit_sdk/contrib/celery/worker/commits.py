@@ -90,7 +90,7 @@ class Commit:
         """
         for step in self.request.request_dict.get("chain") or ():
             options = step["options"]
-            if options.get("chord") and revocations.find(options.get("task_id")):
+            if options.get("chord") and revocations.find(options.get("task_id"), self.delivery.tenant):
                 forget_result(self.request.task, options["task_id"])
 
     @property

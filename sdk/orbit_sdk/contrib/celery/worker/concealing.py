@@ -14,7 +14,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from celery.worker.request import Request
 
-from orbit_sdk.contrib.celery import internals
+from orbit_sdk.contrib.celery import internals, tenants
 from orbit_sdk.contrib.celery.messages import SECRECY, Secrecy
 from orbit_sdk.contrib.celery.secrecy import MASKED_REPRS, passing_on
 from orbit_sdk.shared.celery_calls import REPRS, signatures_in
@@ -52,11 +52,11 @@ def concealing(request: Request) -> Iterator[None]:
 
 
 def concealed(function: Callable[Concatenate[Request, P], T]) -> Callable[Concatenate[Request, P], T]:
-    """Decorate a function whose first argument is a request, so that it runs inside `concealing`."""
+    """Decorate a function whose first argument is a request, so that it runs inside `concealing`, with its tenant."""
 
     @wraps(function)
     def call(request: Request, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        with concealing(request):
+        with concealing(request), tenants.activated_if_possible(request):
             return function(request, *args, **kwargs)
 
     return call

@@ -13,7 +13,7 @@ If no attempt gets to store an ending, a background job, the *follower* (`follow
 
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NoReturn
@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 from celery import Task, signals
 from celery.worker.request import Request
 
-from orbit_sdk.contrib.celery import deliveries, internals, origins, revocations
+from orbit_sdk.contrib.celery import deliveries, internals, origins, revocations, tenants
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.messages import reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
@@ -53,7 +53,8 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
     if delivery.state not in UNFINISHED:  # An earlier attempt lost its worker after the commit.
         return _report(ctx, deliveries.ending_of(delivery))
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, payload))
-    with concealing(request):  # It masks sensitive arguments in logs, errors and results.
+    # `concealing` masks sensitive arguments in logs, errors and results.
+    with concealing(request), tenants.activated(request, ctx):
         return _run_request(ctx, options, request, delivery)
 
 
@@ -235,12 +236,14 @@ def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
         ctx.args, ctx.kwargs = list(request.args), request.kwargs
         with concealing(request):
             convert_result = partial(results.stored, request)
-            handler = reconciler(function, _no_middleware, convert_result)
+            handler = reconciler(function, partial(_with_tenant, request), convert_result)
             return handler(ctx, payload)
 
     return ask
 
 
-def _no_middleware(ctx: Context, payload: Any) -> AbstractContextManager[object]:
-    """Return an empty context. `reconciler` enters a task's middleware through this, and a Celery task has none."""
-    return nullcontext()
+@contextmanager
+def _with_tenant(request: Request, ctx: Context, payload: Any) -> Iterator[None]:
+    """Activate the task's tenant for its reconcile function, which runs outside Celery's tracer."""
+    with tenants.activated(request, ctx), tenants.activated_by_headers(request):
+        yield

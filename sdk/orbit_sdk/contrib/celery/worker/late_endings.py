@@ -115,5 +115,5 @@ def _store_kill(task: Task, ctx: Context, report: Report) -> None:
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, ctx.task.payload))
     if report.details is not None:  # Only the report of a time limit has details.
         requests.fail(request, delivery, TimeLimitExceeded(json.loads(report.details)["seconds"]))
-    elif (revocation := revocations.find(request.id)) is not None:
+    elif (revocation := revocations.find(request.id, delivery.tenant)) is not None:
         requests.revoke(request, delivery, "terminated", revocation.signal)

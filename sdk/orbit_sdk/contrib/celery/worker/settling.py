@@ -29,7 +29,7 @@ from celery.worker.request import Request
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
-from orbit_sdk.contrib.celery import deliveries, revocations
+from orbit_sdk.contrib.celery import deliveries, revocations, tenants
 from orbit_sdk.contrib.celery.messages import as_text
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.celery.stages import Stage, stage_of
@@ -220,7 +220,7 @@ class Settlement:
         """Return the signal of a `revoke(terminate=True)` that applies to the running delivery, or else 0."""
         if self._delivery.state != State.RUNNING:
             return 0
-        revocation = revocations.find(request.id)
+        revocation = revocations.find(request.id, self._delivery.tenant)
         return 0 if revocation is None else revocation.signal
 
     def _request(self, name: str, payload: Any) -> Request:
@@ -249,7 +249,7 @@ class _KnownSuccess(Trace):
 
     def tell(self) -> bool:
         """Store the success and continue the canvas. Return False if the delivery has changed."""
-        with project_statements(), concealing(self._request):
+        with project_statements(), concealing(self._request), tenants.activated_if_possible(self._request):
             self.run(is_start=False)
         if self._error is not None:
             raise self._error

@@ -20,6 +20,7 @@ from django.db import Error as DatabaseError
 
 from orbit_sdk.contrib.celery import revocations
 from orbit_sdk.contrib.celery.identity import this_worker
+from orbit_sdk.contrib.celery.tenants import of_request
 from orbit_sdk.contrib.celery.worker import records
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
@@ -69,6 +70,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
     started_at = time.monotonic()
     overseer = _Overseer(
         celery_id=str(request.id),
+        tenant=of_request(request),
         soft_at=started_at + soft,
         hard_at=started_at + hard,
         hard_seconds=hard,
@@ -95,6 +97,7 @@ class _Overseer:
     """
 
     celery_id: str
+    tenant: str | None
     soft_at: float
     hard_at: float
     hard_seconds: float
@@ -128,7 +131,7 @@ class _Overseer:
         """Look up the task's revocation, and act on its signal unless that has been done."""
         try:
             with own_statements():
-                revocation = revocations.find(self.celery_id)
+                revocation = revocations.find(self.celery_id, self.tenant)
         except DatabaseError as error:
             self.look_up_at = time.monotonic() + 10 * LOOKUP_SECONDS  # Back off during an outage.
             ctx.log.warning("cannot read whether the task must be terminated: %s", error)

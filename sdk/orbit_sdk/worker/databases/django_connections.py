@@ -28,6 +28,7 @@ from orbit_sdk.internals.asgiref import use_executor
 from orbit_sdk.internals.django import open_blocks, take_pools
 from orbit_sdk.internals.python import members_of
 from orbit_sdk.worker.databases.guard import guard_new_connections, guard_of
+from orbit_sdk.worker.databases.sqlite import serialize_transactions
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 
@@ -263,6 +264,7 @@ def reset_connections(*, keeps_own: bool = False) -> None:
         return
     _watch_new_connections()
     guard_new_connections(connections)
+    serialize_transactions(connections)
     for connection in connections.all(initialized_only=True):
         _remember(connection)
         is_reusable = False

@@ -8,6 +8,7 @@ Atomic tasks and sensitive tasks add the other values of `Scope` with `entered`.
 """
 
 import concurrent.futures
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -30,6 +31,9 @@ class Scope(NamedTuple):
     # In an atomic task or step, this is called with each SQL statement and its connection. It looks for writes that
     # would escape the transaction.
     write_guard: Callable[[Any, str], None] | None = None
+    # In an atomic task or step, `publish` passes this a child's key and submission. It returns what `publish` returns,
+    # or None if the work has ended.
+    defer_child: Callable[[str, Any], Any] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
 
 
@@ -64,6 +68,8 @@ def begin(fencing_token: str, origin: str | None) -> None:
 def entered(scope: Scope) -> Iterator[None]:
     """Make `scope` the current one inside the block."""
     _follow_into_thread_pools()
+    if scope.write_guard is not None:
+        _follow_into_threads()
     previous = _scope.set(scope)
     try:
         yield
@@ -84,8 +90,28 @@ def _follow_into_thread_pools() -> None:
     @wraps(original)
     def submit(pool: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         scope = current()
-        if scope is not _EMPTY and not isinstance(pool, pickling_pool):
+        if scope is _EMPTY:
+            return original(pool, function, *args, **kwargs)
+        if not isinstance(pool, pickling_pool):
             function = entered(scope)(function)  # A context manager from `contextmanager` is also a decorator.
-        return original(pool, function, *args, **kwargs)
+        with entered(_EMPTY):  # A thread that the pool starts here also serves other attempts.
+            return original(pool, function, *args, **kwargs)
 
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign,assignment]
+
+
+@cache
+def _follow_into_threads() -> None:
+    """Patch `Thread.start`, once, so that a thread that atomic work starts belongs to that work until the work ends."""
+    original = threading.Thread.start
+
+    @wraps(original)
+    def start(thread: threading.Thread) -> None:
+        scope = current()
+        if scope.write_guard is not None:
+            # The other values are left out, because they would apply for as long as the thread runs.
+            of_work = Scope(write_guard=scope.write_guard, defer_child=scope.defer_child)
+            thread.run = entered(of_work)(thread.run)  # type: ignore[method-assign]
+        original(thread)
+
+    threading.Thread.start = start  # type: ignore[method-assign,assignment]

@@ -6,7 +6,7 @@ completion record.
 """
 
 from collections import Counter
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
@@ -23,6 +23,7 @@ from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 
 RETRIES_MAX = 3  # how often NOT_DONE may lead to a retry of one task or step
@@ -35,8 +36,9 @@ Doubt = tuple[str, int]
 class LocalInquiries:
     """Makes the inquiries of one in-memory Orbit. There is no backoff: a test decides when to ask again."""
 
-    def __init__(self, store: Store, numbers: Numbers) -> None:
+    def __init__(self, store: Store, numbers: Numbers, new_publisher: Callable[[], ChildPublisher]) -> None:
         self._store = store
+        self._new_publisher = new_publisher
         self._numbers = numbers
         self._retries: Counter[tuple[str, str | None]] = Counter()  # by task and step
         self._given_up: set[Doubt] = set()  # These are left to an operator, and not asked about again.
@@ -76,7 +78,9 @@ class LocalInquiries:
             self._given_up.add((task.task_id, task.revision))
         # The function runs on the test's connections, and must not break the test's transaction.
         with imitated_autocommit(), borrowed_connections():
-            answer = copy_context().run(find_answer, inquiry, handler, _wait, with_traceback=True)
+            answer = copy_context().run(
+                find_answer, inquiry, handler, _wait, with_traceback=True, publisher=self._new_publisher()
+            )
         with self._store.lock:
             if task.state is not TaskState.UNKNOWN:
                 return

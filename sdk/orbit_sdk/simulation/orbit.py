@@ -88,7 +88,7 @@ class SimulatedOrbit(PollingClient):
         credentials = Credentials("http://in-memory.invalid", "in-memory", queues=known, policy=Policy(policy))
         transport = _MemoryTransport(self.store, self.faults, self._plans)
         super().__init__(credentials=credentials, timeout=1.0, decimals=decimals, transport=transport)
-        self._inquiries = LocalInquiries(self.store, self._numbers)
+        self._inquiries = LocalInquiries(self.store, self._numbers, self._new_publisher)
 
     def as_async(self) -> AsyncOrbitClient:
         """Return an async client for the same in-memory Orbit."""

@@ -46,6 +46,9 @@ class _Recorder(ChildPublisher):
         super().__init__(Credentials("http://in-memory.invalid", "in-memory"))
         self.published: list[tuple[str, SubmitTask]] = []
 
+    def queue_id(self, queue: str) -> str:
+        return queue
+
     def publish(self, key: str, task: SubmitTask) -> Accepted:
         self.published.append((key, task))
         receipt = Receipt(secrets.token_hex(16), task.queue, "1", datetime.now(UTC), deduplicated=False)

@@ -125,7 +125,12 @@ class Runtime:
         )
         self._attempts = ActiveAttempts(self.protocol, self._runners, self._inbox, lingering, self._pulse)
         self._inquiry_threads = InquiryThreads(
-            self.protocol.inquiries, handlers, self._runners.coroutines, self._link.wake_writer, settings.with_traceback
+            self.protocol.inquiries,
+            handlers,
+            self._runners.coroutines,
+            self._link.wake_writer,
+            settings.with_traceback,
+            self._publisher,
         )
 
         self.intake = Intake(self.protocol, self._link, handlers, lingering, self.log_event)

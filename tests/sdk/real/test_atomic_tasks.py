@@ -103,13 +103,11 @@ def test_a_task_that_a_callback_enqueues_starts_after_the_earlier_callbacks(proj
     assert project.outcome("sent") == ("SUCCEEDED", None, 1)
 
 
-def test_a_write_through_asyncio_run_is_reported(project, worker):
-    is_sqlite = engine.chosen_engine() == engine.SQLITE  # The task's own transaction locks the other thread out.
-
+def test_a_write_through_asyncio_run_is_refused(project, worker):
     project.submit("escape", function="escape")
 
-    assert project.outcome("escape") == (("FAILED", None, 0) if is_sqlite else ("SUCCEEDED", None, 1))
-    assert "INSERT INTO credits in the database 'ledger'" in (project.folder / "log").read_text()
+    assert project.outcome("escape") == ("FAILED", None, 0)
+    assert "INSERT INTO credits in the database 'ledger'" in project.task("escape").error.message
 
 
 @pytest.mark.parametrize("cause", ["cancel", "timeout", "deadline"])

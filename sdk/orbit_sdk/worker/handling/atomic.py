@@ -23,8 +23,10 @@ from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.handling.atomic_children import ChildrenDelayed
 from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
 from orbit_sdk.worker.workflows.caller import Caller
+from orbit_sdk.worker.workflows.children import Parent
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone
 from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.step_options import StepFunction
@@ -51,13 +53,16 @@ class AtomicWork:
     `ctx` is the attempt's context. `database` is the value of the option `atomic`: True, or a database's alias.
     """
 
-    ctx: Caller
+    ctx: Parent
     database: bool | str
     step: str | None = None
 
 
 class CompletionRecords(Protocol):
-    """The records in a project's databases. Results are JSON text."""
+    """The records in a project's databases. Results are JSON text.
+
+    Before either method returns a committed result, it submits the work's children with `submit_children`.
+    """
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
         """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
@@ -95,7 +100,7 @@ def checked_database(value: object, name: str) -> bool | str:
 
 
 def run_atomic_task(
-    ctx: Caller,
+    ctx: Parent,
     database: bool | str,
     function: Callable[[], object],
     *,
@@ -115,6 +120,8 @@ def run_atomic_task(
 
     try:
         text = require_records().run(AtomicWork(ctx, database), call)
+    except ChildrenDelayed as error:
+        raise postponed(ctx, error) from error
     except CommitUnknown as error:
         raise Unknown(error, code="COMMIT_UNKNOWN") from error
     except RecordUnavailable as error:
@@ -127,7 +134,7 @@ def run_atomic_task(
     return decode(text, numbers=Numbers.LITERAL)
 
 
-def find_completion(database: bool | str, ctx: Caller, payload: object) -> Done | NotDone:
+def find_completion(database: bool | str, ctx: Parent, payload: object) -> Done | NotDone:
     """Answer Orbit's inquiry about an atomic task. Raises RecordUnavailable, after which Orbit asks again."""
     # If nothing is committed, `settle` also keeps the interrupted attempt from committing later. That makes NotDone
     # safe.
@@ -136,7 +143,7 @@ def find_completion(database: bool | str, ctx: Caller, payload: object) -> Done 
 
 
 def atomic_step(
-    ctx: Caller, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
+    ctx: Parent, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
 ) -> StepFunction:
     """Wrap a step's function so that its writes and its result commit together. Raises ConfigError.
 
@@ -157,7 +164,7 @@ def atomic_step(
 
         try:
             text = _run_step(records, work, call)
-        except RecordUnavailable as error:
+        except (RecordUnavailable, ChildrenDelayed) as error:
             raise steps.suspended_until(_postpone(ctx, error)) from error
         return decode(text, numbers=Numbers.LITERAL)
 
@@ -176,7 +183,7 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
     """
     try:
         return records.run(work, function)
-    except RecordUnavailable:
+    except (RecordUnavailable, ChildrenDelayed):
         raise
     except Exception:
         if work.ctx.attempt <= 1:

@@ -28,6 +28,7 @@ from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.references import result_id_field
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
 from orbit_sdk.worker.handling.atomic import atomic_step
@@ -419,7 +420,7 @@ class Context:
 
         The idempotency key is derived from the parent's task ID and the call's sequence number (or `key`, which must be
         unique among the parent's children), so a retried parent does not create duplicates. A submission with an
-        unknown outcome is retried.
+        unknown outcome is retried. In an atomic task or step, the child is submitted after the commit.
 
         Raises ApiError if Orbit rejects the child: FailedPrecondition if this is no longer the parent's current
         attempt, or IdempotencyConflict if an earlier attempt used the key with different content. Without `key`, an
@@ -448,6 +449,10 @@ class Context:
 
     def _publish(self, key: str, child: SubmitTask, *, is_numbered: bool) -> Accepted:
         """Submit a child. A conflict over a key that the SDK has numbered is remembered for `_failure_of`."""
+        defer = attempt_scope.current().defer_child  # Atomic work submits its children after its commit.
+        promised: Accepted | None = None if defer is None else defer(key, child)
+        if promised is not None:
+            return promised
         try:
             return call_publisher(self, self._require_publisher().publish, key, child)
         except IdempotencyConflict as conflict:

@@ -22,6 +22,7 @@ from orbit_sdk.worker.outcomes import Fail, report_of_exception, report_of_resul
 from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.reconciling import Answer, Done, Finding, InvalidAnswer, NotDone, checked_answer
 from orbit_sdk.worker.workflows.step_reconciling import recorded_call
 from orbit_sdk.worker.workflows.step_values import recorded_form
@@ -29,18 +30,34 @@ from orbit_sdk.worker.workflows.step_values import recorded_form
 Wait = Callable[[Awaitable[object], OfferedTask], object]  # blocks until an async reconcile function has returned
 
 
-def find_answer(inquiry: Inquiry, handler: Handler | None, wait: Wait, *, with_traceback: bool) -> Answer:
-    """Call the inquiry's reconcile function in this thread, and return the answer for Orbit. Never raises."""
+def find_answer(
+    inquiry: Inquiry,
+    handler: Handler | None,
+    wait: Wait,
+    *,
+    with_traceback: bool,
+    publisher: ChildPublisher | None = None,
+) -> Answer:
+    """Call the inquiry's reconcile function in this thread, and return the answer for Orbit. Never raises.
+
+    `publisher` submits the children that an atomic task has committed.
+    """
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
+    context = Context(
+        attempt_id=inquiry.attempt_id,
+        fencing_token=inquiry.fencing_token,
+        task=task,
+        publisher=publisher if inquiry.kind == "ATOMIC" else None,
+    )
     with task.masking():
-        return _find_answer(inquiry, task, handler, wait, with_traceback)
+        return _find_answer(inquiry, context, handler, wait, with_traceback)
 
 
 def _find_answer(
-    inquiry: Inquiry, task: OfferedTask, handler: Handler | None, wait: Wait, with_traceback: bool
+    inquiry: Inquiry, context: Context, handler: Handler | None, wait: Wait, with_traceback: bool
 ) -> Answer:
-    context = Context(attempt_id=inquiry.attempt_id, fencing_token=inquiry.fencing_token, task=task)
+    task = context.task
     try:
         function = _bound_function(inquiry, handler, context)
         # A task's own reconcile function is already wrapped in its middleware.

@@ -24,6 +24,7 @@ from orbit_sdk.worker.outcomes import failure
 from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.running.executors import CoroutineLoop
 from orbit_sdk.worker.session.inquiries import Inquiries, Inquiry
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 
 # Python cannot end a thread, so these limit the threads of calls that hang.
@@ -44,12 +45,14 @@ class InquiryThreads:
         coroutines: CoroutineLoop,
         on_answer: Callable[[], None],
         with_traceback: bool,
+        publisher: ChildPublisher,
     ) -> None:
         self._inquiries = inquiries
         self._handlers = handlers
         self._coroutines = coroutines
         self._on_answer = on_answer
         self._with_traceback = with_traceback
+        self._publisher = publisher
         self._database_threads = DatabaseThreads()
         self._loop = asyncio.get_running_loop()
         self._running: set[Inquiry] = set()
@@ -102,7 +105,7 @@ class InquiryThreads:
         else:
             wait = partial(self._wait_in_coroutine_loop, inquiry)
         with fresh_connections():
-            answer = find_answer(inquiry, handler, wait, with_traceback=self._with_traceback)
+            answer = find_answer(inquiry, handler, wait, with_traceback=self._with_traceback, publisher=self._publisher)
             with suppress(RuntimeError):  # The worker has stopped, and Orbit will ask another one.
                 # The answer is sent before the block ends, because closing a connection can block.
                 self._loop.call_soon_threadsafe(self._end, inquiry, answer)

@@ -18,6 +18,8 @@ class CallingTask(Protocol):
     handler: str
     attempt: int
     origin: str | None
+    priority: int
+    sensitive: bool
     sequence_key: str | None
     tags: Sequence[str]
 

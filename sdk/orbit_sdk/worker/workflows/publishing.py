@@ -101,6 +101,19 @@ class ChildPublisher:
         A subclass that runs the children itself, as in tests, overrides it to learn their functions.
         """
 
+    def queue_id(self, queue: str) -> str:
+        """Return a queue's ID. Raises InvalidRequest if the queue neither exists nor can be created."""
+        return _retry_until_known(partial(self._look_up_queue, queue))
+
+    def _look_up_queue(self, name: str) -> str:
+        try:
+            return self.client.credentials.queue_id(name)
+        except InvalidRequest:  # Credentials need not list every queue.
+            for queue in self.client.list_queues(page_size=200):
+                if queue.name == name:
+                    return queue.queue_id
+            raise
+
     def publish(self, key: str, task: SubmitTask) -> Accepted:
         """Submit one child under an idempotency key. After a conflict, try the forms that older releases sent."""
         try:

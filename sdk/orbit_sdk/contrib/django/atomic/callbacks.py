@@ -28,6 +28,7 @@ from orbit_sdk.app.canvas import Flow
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.contrib.django.atomic.callees import Attribute, Call, calls_in, value_of
+from orbit_sdk.contrib.django.atomic.children import Published
 from orbit_sdk.contrib.django.atomic.escapes import writes_to_outbox
 from orbit_sdk.contrib.django.atomic.holds import Holds
 from orbit_sdk.contrib.django.defining import tenant_activation
@@ -64,6 +65,7 @@ class Callbacks:
         self._start = len(commit_hooks(connection))  # Callbacks before this position belong to the caller.
         self._after_commit: list[Callback] = []
         self._postponed = Holds(ctx, connection.alias)
+        self.published: list[Published] = []  # the children that `before_commit` has found
 
     def before_commit(self) -> None:
         """Run the early callbacks, including any that they register, and keep the others for `after_commit`."""
@@ -75,6 +77,9 @@ class Callbacks:
                 break
             has_outbox = connection.alias == router.db_for_write(OutboxEntry)
             for callback in callbacks:
+                if isinstance(callback, Published):
+                    self.published.append(callback)
+                    continue
                 can_run_early = has_outbox and _only_uses_outbox(callback)
                 if not can_run_early:
                     self._after_commit.append(partial(self._call_late, callback))

@@ -1,13 +1,13 @@
-"""Warns about writes that escape the transaction of an atomic task or step, because a retry would repeat them.
+"""Refuses writes that would escape the transaction of an atomic task or step, because a retry would repeat them.
 
 A write escapes if it uses another connection: that of another thread, or of another database. Every connection gets an
 execute wrapper, which passes its statements to the guard of the current attempt, if there is one.
 """
 
 import inspect
+import mmap
 import os
 import re
-import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,29 +22,36 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.internals.django import add_execute_wrapper, is_in_durable_block
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker.databases.django_connections import known_connections
+from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows.caller import Caller
 
-# It matches a statement that writes: any leading comments, the verb with its modifiers, and the table.
+# It matches a statement that writes: any leading comments, a WITH clause up to its first write, the verb with its
+# modifiers, and the table.
 _WRITE = re.compile(
     r"(?:\s|/\*.*?\*/|--[^\n]*)*+"
+    r"(?:WITH\b(?:'[^']*+'|[^'])*?[()]\s*(?=INSERT\s|UPDATE\s|DELETE\s|MERGE\s))?"
     r"(?P<verb>(?:INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE)\b(?:\s+(?:OR\s+\w+|IGNORE|INTO|FROM|TABLE|ONLY)\b)*)"
     r'\s*(?P<table>(?:"[^"]*"|`[^`]*`|[\w.$])*)',
     re.I | re.S,
 )
 _REPEATABLE_WRITERS = ("logging", "django.core.cache.backends.db")  # modules whose writes do no harm twice
+# The prefixes of the tables to which enqueueing writes: the outbox's, and those of Celery's deliveries and results.
+_QUEUE_TABLES = ("orbit_outbox_", "orbit_celery_", "django_celery_results_")
+_CODE = "WRITE_OUTSIDE_TRANSACTION"
+_ENQUEUED_IN_THREAD = "another thread has written to the outbox, which a rollback of the atomic work does not undo"
 _OTHER_THREAD = (
-    "{write} in the database {own!r} from another thread is outside the atomic transaction, so it can repeat. "
+    "{write} in the database {own!r} from another thread would be outside the atomic transaction. "
     "Write in the function's own thread, and use async_to_sync() instead of asyncio.run()"
 )
 _OTHER_DATABASE = (
-    "{write} in the database {other!r} is outside the atomic transaction in {own!r}, so it can repeat. "
+    "{write} in the database {other!r} would be outside the atomic transaction in {own!r}. "
     "Set atomic={other!r}, or put a write that may repeat inside transaction.atomic({other!r}, durable=True)"
 )
 
 
 @contextmanager
-def reporting_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Warn of writes outside the connection's transaction, once for each database, table and kind of statement."""
+def refusing_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Make each write outside the connection's transaction raise Fail, and the block too."""
     _watch_other_threads()
     for thread_connection in connections.all(initialized_only=True):
         _watch(thread_connection)
@@ -55,6 +62,8 @@ def reporting_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[
             yield
     finally:
         guard.close()
+    if guard.refusal is not None:  # The error was caught, or is in a future that nobody has read.
+        raise Fail(_CODE, guard.refusal)
 
 
 def writes_to_outbox(sql: str) -> bool:
@@ -62,44 +71,38 @@ def writes_to_outbox(sql: str) -> bool:
 
 
 class _Guard:
-    """Logs the escaping writes of one *work*: one run of an atomic task or step.
-
-    It is silent after the work and in a forked process, where the attempt's log would not take the message.
-    """
+    """Refuses the escaping writes of one *work*: one run of an atomic task or step. Afterwards it allows all writes."""
 
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
+        self._pid = os.getpid()  # A forked process cannot write to the attempt's log.
         self._own = connection
-        self._pid = os.getpid()
-        self._lock = threading.Lock()
-        self._is_closed = False
-        self._reported: set[str] = set()
+        # One byte, which is 1 once the work has ended. A forked pool can outlive the work, so its memory is shared.
+        self._has_ended = mmap.mmap(-1, 1)
+        self.refusal: str | None = None  # the message about the latest write that was refused
 
     def check(self, connection: BaseDatabaseWrapper, sql: str) -> None:
-        """Log a warning if `sql` writes on another connection than the work's own.
-
-        The exceptions are the writes that `_may_repeat` allows, and those to an outbox in another database.
-        """
-        if connection is self._own:
+        """Raise Fail if `sql` writes on another connection than the work's own, unless it may be repeated."""
+        if connection is self._own or self._has_ended[0]:
             return
         match = _WRITE.match(sql)
-        if not match or os.getpid() != self._pid:
-            return
-        is_other_database = connection.alias != self._own.alias
-        if _may_repeat(connection) or (is_other_database and writes_to_outbox(sql)):
+        if not match:
             return
         table = re.sub('["`]', "", match["table"])
+        if _may_repeat(connection):
+            return
+        is_other_thread = connection.alias == self._own.alias
+        if table.startswith(_QUEUE_TABLES):
+            if is_other_thread and writes_to_outbox(sql) and os.getpid() == self._pid:
+                self._ctx.log.warning(_ENQUEUED_IN_THREAD)
+            return
         write = " ".join([*match["verb"].split(), table])  # The rest of the statement can contain secrets.
-        template = _OTHER_DATABASE if is_other_database else _OTHER_THREAD
-        message = template.format(write=write, own=self._own.alias, other=connection.alias)
-        with self._lock:
-            if self._is_closed or message in self._reported:
-                return
-            self._reported.add(message)
-        self._ctx.log.warning("WRITE_OUTSIDE_TRANSACTION: %s", message)
+        template = _OTHER_THREAD if is_other_thread else _OTHER_DATABASE
+        self.refusal = template.format(write=write, own=self._own.alias, other=connection.alias)
+        raise Fail(_CODE, self.refusal)
 
     def close(self) -> None:
-        self._is_closed = True
+        self._has_ended[0] = 1
 
 
 def _may_repeat(connection: BaseDatabaseWrapper) -> bool:

@@ -23,8 +23,9 @@ from django.db import InterfaceError, OperationalError, ProgrammingError, connec
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.atomic.callbacks import Callbacks
+from orbit_sdk.contrib.django.atomic.children import decode_children, deferring_children, encode_children
 from orbit_sdk.contrib.django.atomic.databases import database_of, has_records, is_temporary, missing_table
-from orbit_sdk.contrib.django.atomic.escapes import reporting_escapes
+from orbit_sdk.contrib.django.atomic.escapes import refusing_escapes
 from orbit_sdk.contrib.django.atomic.statements import lock_record, store_result
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import ConfigError
@@ -34,6 +35,7 @@ from orbit_sdk.worker.databases.drivers import refuses_writes
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.databases.outages import is_caused_by_outage
 from orbit_sdk.worker.handling.atomic import AtomicWork, CommitUnknown, RecordUnavailable
+from orbit_sdk.worker.handling.atomic_children import submit_children
 from orbit_sdk.worker.outcomes import Fail
 
 KEY_REUSE_SECONDS = 90 * 86_400  # Orbit keeps an idempotency key for at least this long.
@@ -55,7 +57,10 @@ class ProjectRecords:
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
         """Return the committed result. If there is none, make sure that no attempt up to `last_token` commits one."""
-        return _Completion(work).read_or_fence(last_token).result
+        completion = _Completion(work)
+        record = completion.read_or_fence(last_token)
+        completion.submit_children(record)
+        return record.result
 
     async def in_database_thread(self, function: Callable[[], object]) -> object:
         """Call a blocking function for async code, in the thread in which Django runs that code's queries."""
@@ -88,14 +93,17 @@ class _Completion:
                 record = open_transaction.enter_context(self._locked())
                 if record.result is not None:
                     open_transaction.close()
-                    return record.result
+            if record.result is not None:
+                self.submit_children(record)
+                return record.result
             # Each task ID has its own fence, because a replay shares the record but has tokens of its own.
             if token <= record.fences.get(self._ctx.task.task_id, 0):
                 raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
             callbacks = Callbacks(self._ctx, self._connection)  # It takes over the `on_commit` callbacks from here on.
-            with reporting_escapes(self._ctx, self._connection):  # It warns of writes outside this transaction.
+            with refusing_escapes(self._ctx, self._connection), deferring_children(self._ctx, self._connection):
                 result = function()
             callbacks.before_commit()  # Those that only write to the outbox run now, and the others after the commit.
+            record.children = encode_children(callbacks.published)
             self._store(record, result)
             try:
                 open_transaction.close()  # the commit
@@ -104,9 +112,22 @@ class _Completion:
                 if record.result is None:  # The commit has really failed.
                     raise
                 if record.attempt_id != self._ctx.attempt_id:  # Another attempt committed, and runs the callbacks.
+                    self.submit_children(record)
                     return record.result
         callbacks.after_commit()
+        self.submit_children(record)
         return result
+
+    def submit_children(self, record: CompletionRecord) -> None:
+        """Submit what the committed work has published, and erase it from the record, because it may be sensitive."""
+        if record.children is None:
+            return
+        submit_children(self._ctx, decode_children(record.children))
+        try:
+            with own_statements():
+                CompletionRecord.objects.using(self._alias).filter(key=self._key).update(children=None)
+        except DatabaseError as error:  # The work is complete, so this must not fail it.
+            self._ctx.log.warning("the submitted children stay in the completion record: %s", error)
 
     def read_or_fence(self, last_token: int) -> CompletionRecord:
         """Wait for an open transaction, and return the record. Without a result, fence the attempts up to the token."""

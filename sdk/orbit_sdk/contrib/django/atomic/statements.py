@@ -16,7 +16,7 @@ from orbit_sdk.contrib.django.models import CompletionRecord
 LOCK_WAIT_SECONDS = 5
 # The columns that are read back. `origin_time` is when Orbit first accepted the work. `fences` has, for each task ID,
 # the highest fencing token that must not commit.
-_STORED = "origin_time, result, attempt_id, fences"
+_STORED = "origin_time, result, attempt_id, children, fences"
 
 _Values = Sequence[str | int | datetime | None]
 
@@ -50,27 +50,29 @@ def lock_record(connection: BaseDatabaseWrapper, new: CompletionRecord) -> Compl
         else:
             cursor.execute(upsert, values)
             cursor.execute(select, [new.key])
-        origin_time, result, attempt_id, fences, *_ = cursor.fetchone()
+        origin_time, result, attempt_id, children, fences, *_ = cursor.fetchone()
     return CompletionRecord(
         key=new.key,
         used_at=new.used_at,
         origin_time=origin_time,
         result=result,
         attempt_id=attempt_id,
+        children=children,
         fences=json.loads(fences),
     )
 
 
 def store_result(connection: BaseDatabaseWrapper, record: CompletionRecord, result: str, attempt_id: str) -> bool:
-    """Complete the record. Return False if the transaction that locked it was rolled back."""
+    """Complete the record, with its `children`. Return False if the transaction that locked it was rolled back."""
     table, key = _quoted_names(connection)
     used_at = connection.ops.adapt_datetimefield_value(record.used_at)
     with connection.cursor() as cursor:
         # After a deadlock, MySQL rolls back and continues in a new transaction. That undoes the `used_at` which
         # `lock_record` has written, so this statement then finds no row.
         cursor.execute(
-            f"UPDATE {table} SET result = %s, attempt_id = %s WHERE {key} = %s AND used_at = %s AND result IS NULL",
-            [result, attempt_id, record.key, used_at],
+            f"UPDATE {table} SET result = %s, attempt_id = %s, children = %s"
+            f" WHERE {key} = %s AND used_at = %s AND result IS NULL",
+            [result, attempt_id, record.children, record.key, used_at],
         )
         return bool(cursor.rowcount)
 

@@ -1,10 +1,15 @@
-"""What belongs to the transaction of an atomic task or step, and what is reported because it does not."""
+"""What belongs to the transaction of an atomic task or step, and what is refused because it does not."""
 
 import asyncio
+import contextvars
 import logging
-from concurrent.futures import ThreadPoolExecutor
+import multiprocessing
+import threading
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from multiprocessing.pool import ThreadPool
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -21,6 +26,7 @@ from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.testing import orbit_in_memory, run_handler
 from tests.support.sdk.backend import settings_of
 
@@ -151,15 +157,24 @@ def update():
     Group.objects.filter(pk=0).update(name="escaped")
 
 
-def warnings_in(caplog):
-    return [
-        one.getMessage() for one in caplog.records if one.levelname == "WARNING" and "can repeat" in one.getMessage()
-    ]
-
-
 def in_pool(function, *args):
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(function, *args)
+
+
+def in_thread(function):
+    def ignoring_errors():
+        with suppress(Exception):
+            function()
+
+    thread = threading.Thread(target=ignoring_errors)
+    thread.start()
+    thread.join()
+
+
+def in_multiprocessing_pool(function):
+    with ThreadPool(1) as pool:
+        pool.apply(function)
 
 
 @pytest.mark.parametrize("run", [as_task, as_step])
@@ -172,33 +187,57 @@ class TestEscapingWrites:
             lambda: in_pool(update).result(),
             lambda: in_pool(update),
             lambda: in_pool(lambda: connection.cursor().execute("/* a */ delete from auth_group where id = 0")),
+            lambda: in_pool(lambda: connection.cursor().execute("WITH a AS (DELETE FROM auth_group) SELECT 1")),
+            lambda: in_thread(update),
+            lambda: in_multiprocessing_pool(update),
         ],
     )
-    @pytest.mark.server_only("SQLite has one writer at a time")
-    def test_a_write_in_another_thread_is_reported(self, run, escape, caplog):
+    def test_a_write_in_another_thread_fails_the_work_even_if_nobody_sees_its_error(self, run, escape):
         def work():
             escape()
             write()
 
-        assert run(work).outcome == "SUCCEEDED"
+        error = run(work).error
 
-        (warning,) = warnings_in(caplog)
-        assert "auth_group in the database 'default' from another thread" in warning
-        assert Group.objects.filter(name="written").exists()
+        assert error.code == "WRITE_OUTSIDE_TRANSACTION"
+        assert "auth_group in the database 'default' from another thread" in error.message
+        assert not Group.objects.filter(name="written").exists()
 
-    def test_writes_to_another_database_happen_and_each_kind_is_reported_once(self, run, routed, caplog):
+    @pytest.mark.server_only("a fork shares the connection to an in-memory database")
+    def test_a_write_in_a_forked_pool_is_refused(self, run):
         def work():
-            write("first")
-            write("second")
-            connections["other"].cursor().execute("update auth_group set name='secret'")
+            with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork")) as pool:
+                pool.submit(update).result()
 
-        assert (run(work).outcome, Group.objects.filter(name="secret").count()) == ("SUCCEEDED", 2)
+        assert run(work).error.code == "WRITE_OUTSIDE_TRANSACTION"
 
-        inserted, updated = warnings_in(caplog)
-        assert "INSERT INTO auth_group in the database 'other'" in inserted
-        assert "update auth_group in the database 'other'" in updated
+    def test_a_write_to_another_database_does_not_happen(self, run, routed):
+        failed = run(partial(write, "secret"))
 
-    def test_reads_logs_cache_entries_and_durable_blocks_are_not_reported(self, run, routed, caplog):
+        assert (failed.error.code, failed.retryable, Group.objects.count()) == ("WRITE_OUTSIDE_TRANSACTION", False, 0)
+        assert "INSERT INTO auth_group in the database 'other'" in failed.error.message
+        assert "secret" not in failed.error.message
+
+    def test_a_pool_that_the_work_has_started_does_not_guard_the_calls_of_others(self, run):
+        def work():
+            shared.submit(int).result()
+            call_of_other_task = contextvars.Context().run(shared.submit, attempt_scope.current)
+            return call_of_other_task.result().write_guard is None
+
+        with ThreadPoolExecutor(1) as shared:
+            assert run(work).result is True
+
+    @pytest.mark.django_db(transaction=True)
+    @pytest.mark.server_only("SQLite has one writer at a time")
+    def test_another_thread_can_write_to_the_outbox(self, run, caplog):
+        send = task(write)
+
+        assert run(lambda: in_pool(send.enqueue).result().id).outcome == "SUCCEEDED"
+
+        assert outbox_rows() == 1
+        assert "another thread has written to the outbox" in caplog.text
+
+    def test_reads_logs_cache_entries_and_durable_blocks_are_allowed(self, run, routed):
         class ToDatabase(logging.Handler):
             def emit(self, record):
                 write("logged")
@@ -211,7 +250,7 @@ class TestEscapingWrites:
 
         assert (run(work).outcome, cache.get("groups")) == ("SUCCEEDED", 2)
         write("afterwards")
-        assert warnings_in(caplog) == []
+        assert Group.objects.count() == 3
 
     def test_async_to_sync_stays_in_the_transaction(self, run):
         assert run(lambda: async_to_sync(Group.objects.all().acreate)(name="a").name).result == "a"

@@ -314,8 +314,10 @@ class Guard:
         is_for_task = not _is_own.get()
         self.is_used_by_project = self.has_served_task = is_for_task
         has_keepalive_options = any(name.startswith("keepalives") for name in conn_params)
+        descriptor = drivers.descriptor_of(session)
         if not has_keepalive_options:
-            sockets.enable_keepalive(drivers.descriptor_of(session))
+            sockets.enable_keepalive(descriptor)
+        sockets.close_at_exec(descriptor)
         return session
 
     def _connect_with_waiting(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:

@@ -3,6 +3,7 @@
 A `descriptor` is the file descriptor of a database connection's socket, or None if that is closed or unknown.
 """
 
+import os
 import select
 import socket
 import sys
@@ -26,6 +27,12 @@ def enable_keepalive(descriptor: int | None) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+
+
+def close_at_exec(descriptor: int | None) -> None:
+    """Keep the programs that tasks start from inheriting the connection, as they would with MySQL's client library."""
+    if sys.platform != "win32" and descriptor is not None:
+        os.set_inheritable(descriptor, False)
 
 
 def may_be_closed(descriptor: int | None) -> bool:

@@ -27,6 +27,7 @@ from orbit_sdk.internals.python import before_joining_threads, run_atexit_handle
 from orbit_sdk.shared.exit_timer import ExitTimer
 from orbit_sdk.shared.stop_signals import STOP_SIGNALS
 from orbit_sdk.worker.reporting.observers import errors_printed
+from orbit_sdk.worker.running.system.execs import replace_process
 from orbit_sdk.worker.running.system.forks import stop_signals_blocked
 from orbit_sdk.worker.running.system.orphans import reaper_arguments
 from orbit_sdk.worker.session.protocol import WorkerProtocol
@@ -101,7 +102,7 @@ class ProcessExit:
         """Replace this process with `command`, after the reports."""
         flush_stdout()
         self._become_waiter(command=command)
-        os.execv(command[0], list(command))  # noqa: S606
+        replace_process(command)
 
     def _running_reporters(self) -> list[subprocess.Popen[bytes]]:
         return [reporter for reporter in self._reporters if reporter.poll() is None]
@@ -140,12 +141,11 @@ class ProcessExit:
                 "status": status,
                 "command": list(command),
             }
-            if node is not None:
-                node.channel.set_inheritable(True)
             # A repeated signal must not end the waiter. Celery uses SIGQUIT too.
             signal.pthread_sigmask(signal.SIG_BLOCK, [*STOP_SIGNALS, signal.SIGQUIT])
             # With -I and -S, the waiter ignores the environment and site-packages. It needs only the standard library.
-            os.execv(sys.executable, [sys.executable, "-I", "-S", str(_WAITER), json.dumps(instructions)])  # noqa: S606
+            waiter = [sys.executable, "-I", "-S", str(_WAITER), json.dumps(instructions)]
+            replace_process(waiter, kept_socket=None if node is None else node.channel.fileno())
 
 
 def _start_reporter(instructions: str) -> subprocess.Popen[bytes]:

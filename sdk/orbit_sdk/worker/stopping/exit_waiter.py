@@ -25,8 +25,6 @@ POLL_SECONDS = 0.02
 
 def main(instructions: dict[str, Any]) -> None:
     node_pid, channel = instructions["node"] or (None, None)
-    if not instructions["command"]:
-        _close_descriptors(keep=channel)
     for pid in instructions["reporters"]:
         _wait_or_kill(pid, REPORTER_SECONDS)
     if node_pid is not None:
@@ -38,15 +36,6 @@ def main(instructions: dict[str, Any]) -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
         os.execv(instructions["command"][0], instructions["command"])  # noqa: S606
     sys.exit(instructions["status"])
-
-
-def _close_descriptors(*, keep: int | None) -> None:
-    """Close what the command has left open. A driver's database connection could still hold a task's locks."""
-    with suppress(FileNotFoundError):  # A sandbox may lack this folder.
-        for descriptor in map(int, os.listdir("/dev/fd")):
-            if descriptor not in (0, 1, 2, keep):
-                with suppress(OSError):  # The listing includes its own descriptor.
-                    os.close(descriptor)
 
 
 def _wait_or_kill(pid: int, seconds: float) -> None:

@@ -1,6 +1,5 @@
 """`manage.py orbit_server COMMAND …`: runs a command of the Orbit server that `manage.py orbit` starts."""
 
-import os
 from argparse import REMAINDER, ArgumentParser
 from collections.abc import Sequence
 from typing import Any
@@ -16,6 +15,7 @@ from orbit_sdk.contrib.django.server.development import DevelopmentNode
 from orbit_sdk.contrib.django.server.installed import require_platform, server_command, server_environment
 from orbit_sdk.contrib.django.server.options import node_options, project_folder
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.worker.running.system.execs import replace_process
 
 
 class Command(DatabaseCommand):
@@ -36,7 +36,7 @@ class Command(DatabaseCommand):
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
         # The server replaces this process, so that it gets the terminal, the signals and the exit status.
-        os.execve(server[0], [*server, *server_arguments], environ)  # noqa: S606
+        replace_process([*server, *server_arguments], environ=environ)
 
 
 def _server_command(alias: str, arguments: list[str]) -> tuple[Sequence[str], dict[str, str]]:

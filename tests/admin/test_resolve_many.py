@@ -75,6 +75,8 @@ def test_the_incident_links_to_its_worker_and_back(world: World, viewer):
 )
 def test_a_reported_loss_is_named(world: World, operator, viewer, code, heading, in_list):
     f.finish(offer := world.started(), Report.LEASE_ENDED, error_code=code, error_message="by <signal> 9")
+    if code == "DRAIN_EXPIRED":
+        f.lose(offer)
 
     assert in_list in text(viewer.get(TASKS))
     assert heading in text(viewer.get(url("unknown")))

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from celery import shared_task
+from django.db import connection
 
 from orbit_sdk.contrib.django import task
 
@@ -59,6 +60,43 @@ def in_transaction(name):
 
 @task(retry=10, sequence_key=lambda name: name)
 def in_sequence(name):
+    run_forever(name)
+
+
+def rows_of(query):
+    with connection.cursor() as cursor:
+        cursor.execute(query)
+        return cursor.fetchall()
+
+
+def write_invoice(name):
+    """Write an invoice unless there is one. The first INSERT is slow, and goes on without its client."""
+    seconds = 0 if Path(f"{name}.beat").exists() else 12
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1 FROM invoices WHERE name = %s", [name])
+        if not cursor.fetchall():
+            beat(name)
+            cursor.execute("INSERT INTO invoices SELECT %s FROM pg_sleep(%s)", [name, seconds])
+
+
+@task(retry=10)
+def invoice(name):
+    write_invoice(name)
+
+
+@task(retry=10, process=True)
+def invoice_in_process(name):
+    write_invoice(name)
+
+
+@shared_task(acks_late=True)
+def invoice_of_celery(name):
+    write_invoice(name)
+
+
+@task
+def lock_and_hang(name):
+    rows_of("SELECT GET_LOCK(DATABASE(), 600)")
     run_forever(name)
 
 

@@ -1,4 +1,7 @@
-"""Tasks that outlast a drain are reported at the worker's exit, after their code has stopped, and are no losses."""
+"""Tasks that outlast a drain are reported at the worker's exit, after their code has stopped.
+
+They stay RUNNING until their lease ends, and are no losses.
+"""
 
 import os
 import secrets
@@ -6,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -13,8 +17,10 @@ import pytest
 
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
 from tests.support import engine
+from tests.support.deadlines import end_current_leases, expire_leases
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS, command_of, nodes_of
+from tests.support.server import free_port
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(600)]
@@ -64,12 +70,12 @@ def tasks_of(project):
 
 
 def assert_stopped_before_reports(project):
-    for handler, error, finished_us in project.rows(
-        "SELECT handler, a.error, a.finished_at FROM orbit_attempt a JOIN orbit_task t ON t.task_id = a.task_id"
+    for handler, error, stopped_us in project.rows(
+        "SELECT handler, a.error, a.stopped_at FROM orbit_attempt a JOIN orbit_task t ON t.task_id = a.task_id"
         " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
     ):
         assert "DRAIN_EXPIRED" in error
-        assert (project.folder / f"{handler.rpartition('.')[2]}.beat").stat().st_mtime_ns <= finished_us * 1000
+        assert (project.folder / f"{handler.rpartition('.')[2]}.beat").stat().st_mtime_ns <= stopped_us * 1000
 
 
 def test_deploys_do_not_fail_a_task_that_outlasts_each_drain(project):
@@ -78,7 +84,8 @@ def test_deploys_do_not_fail_a_task_that_outlasts_each_drain(project):
     for attempts in (1, 2, 3):
         deploy(project, MANAGE, ["export"])
 
-        assert tasks_of(project) == {"export": ("READY", attempts, 0)}
+        assert tasks_of(project) == {"export": ("RUNNING", attempts, 0)}
+        end_current_leases(project.database_url)
 
 
 @pytest.mark.parametrize(
@@ -98,9 +105,31 @@ def test_every_kind_of_task_is_reported_after_its_code_has_stopped(project, flag
 
     deploy(project, (*MANAGE, *flags), [*retried, "once"])
 
-    assert tasks_of(project) == {**dict.fromkeys(retried, ("READY", 1, 0)), "once": ("UNKNOWN", 1, 0)}
-    assert project.rows("SELECT SUM(running) FROM orbit_queue") == [(0,)]
+    assert tasks_of(project) == dict.fromkeys([*retried, "once"], ("RUNNING", 1, 0))
     assert_stopped_before_reports(project)
+
+
+@pytest.mark.each_engine
+@pytest.mark.postgresql_only("SLEEP() of MariaDB ends when its client has gone")
+def test_a_retry_waits_for_a_statement_that_the_old_process_has_left_running(project):
+    names = ["invoice", "invoice_in_process", "invoice_of_celery"]
+    project.node["SETTINGS"] |= {"ORBIT_LEASE_MS": 15_000}
+    web = project.web()
+    web("connection.cursor().execute('CREATE TABLE invoices (name VARCHAR(50))') and None")
+    old = project.start("old", *MANAGE[1:])
+    old.wait_until_ready()
+    for name in names:
+        web(f"{name}.{'delay' if 'celery' in name else 'enqueue'}({name!r}).id")
+    eventually(lambda: all((project.folder / f"{name}.beat").exists() for name in names), SECONDS, describe=old.output)
+    slow_inserts_end_at = time.monotonic() + 13
+
+    old.process.terminate()
+    project.node["BIND"] = f"127.0.0.1:{free_port()}"
+    new = project.start("new", *MANAGE[1:])
+
+    eventually(lambda: all(task[0] == "SUCCEEDED" for task in tasks_of(project).values()), SECONDS, describe=new.output)
+    eventually(lambda: time.monotonic() > slow_inserts_end_at, SECONDS)
+    assert sorted(web("[row[0] for row in rows_of('SELECT name FROM invoices')]")) == names
 
 
 def test_a_worker_that_restarts_itself_reports_first_and_replaces_its_node(project):
@@ -112,11 +141,29 @@ def test_a_worker_that_restarts_itself_reports_first_and_replaces_its_node(proje
 
     web("[hang.enqueue().id for _ in range(3)]")
 
+    eventually(lambda: instance.output().count("node ready") == 2, SECONDS, describe=instance.output)
+    end_current_leases(project.database_url)
     eventually(lambda: tasks_of(project)["export"] == ("RUNNING", 2, 0), SECONDS, describe=instance.output)
     assert instance.process.poll() is None and not command_of(old_node)
     instance.process.terminate()
     assert instance.process.wait(SECONDS) == 1, instance.output()
-    assert tasks_of(project)["export"] == ("READY", 2, 0)
+    assert project.rows("SELECT number FROM orbit_attempt WHERE stopped_at IS NOT NULL ORDER BY number") == [(1,), (2,)]
+
+
+@pytest.mark.each_engine
+@pytest.mark.mariadb_only("the other drivers close their sockets at an exec")
+def test_a_restart_closes_the_connections_of_its_tasks(project):
+    web = project.web()
+    web("lock_and_hang.enqueue('lock').id")
+    instance = project.start("instance", *MANAGE[1:], "--concurrency=2")
+    eventually((project.folder / "lock.beat").exists, SECONDS, describe=instance.output)
+    is_free = "rows_of('SELECT IS_FREE_LOCK(DATABASE())')"
+    assert web(is_free) == [[0]]
+
+    web("[hang.enqueue().id for _ in range(3)]")
+
+    eventually(lambda: instance.output().count("node ready") == 2, SECONDS, describe=instance.output)
+    assert web(is_free) == [[1]]
 
 
 def test_a_worker_without_its_server_exits_and_says_that_the_leases_will_expire(project):
@@ -145,7 +192,7 @@ def test_a_cold_stop_of_celery_worker_reports_the_tasks_of_its_own_process(proje
 
     deploy(project, (*CELERY, "-P", pool), [name], signals=[signal.SIGQUIT] * repeats)
 
-    assert tasks_of(project) == {name: ("READY", 1, 0)}
+    assert tasks_of(project) == {name: ("RUNNING", 1, 0)}
     assert_stopped_before_reports(project)
 
 
@@ -171,7 +218,13 @@ def test_a_worker_of_a_separate_server_reports_at_its_exit(orbit_server, tmp_pat
                 process.terminate()
 
         assert process.returncode == status
-        eventually(lambda: client.get_task(task_id).state == "READY")
+        eventually(lambda: next(iter(client.task_attempts(task_id))).error)
+        last_beat = beat.stat().st_mtime_ns
+        assert client.get_task(task_id).state == "RUNNING"
+
+        expire_leases(orbit_server.site.database_url, client.get_task(task_id).queue_id)
+
         (attempt,) = client.task_attempts(task_id)
-        assert (attempt.error.code, client.get_task(task_id).losses) == ("DRAIN_EXPIRED", 0)
-        assert beat.stat().st_mtime <= attempt.finished_at.timestamp()
+        task = client.get_task(task_id)
+        assert (attempt.error.code, task.state, task.losses) == ("DRAIN_EXPIRED", "READY", 0)
+        assert beat.stat().st_mtime_ns == last_beat

@@ -58,7 +58,8 @@ class PoolOptions:
     start: StartProcess = spawn
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
     routine: Routine = Routine()  # each child's setup, and its limits of tasks and memory
-    on_loss: Callable[[Context, Loss, str], Report | None] = report_of_loss  # builds the report if a child gives none
+    # Builds the report if a child gives none. The default is `report_of_loss`.
+    on_loss: Callable[[Attempt, Context, Loss, str], Report | None] = lambda attempt, *loss: report_of_loss(*loss)
 
 
 class Pool:
@@ -85,7 +86,7 @@ class Pool:
             child = self._take()
         except NotStarted as error:
             message = f"the process for {handler.label} did not start: {error}"
-            return self._options.on_loss(context, Loss.NOT_STARTED, message)
+            return self._options.on_loss(attempt, context, Loss.NOT_STARTED, message)
         job = Job(
             handler=handler,
             attempt_id=attempt.attempt_id,
@@ -113,7 +114,7 @@ class Pool:
             ending = "was stopped by its worker's shutdown" if self._is_closed else child.describe_exit()
             message = f"the process that ran the task {handler.name} {ending}"
             loss = Loss.INTERRUPTED if self._is_closed else Loss.DIED
-            report = known_report or self._options.on_loss(context, loss, message)
+            report = known_report or self._options.on_loss(attempt, context, loss, message)
             note_outcome(Outcome(report))  # The worker gets it before the logging below, which could block.
             if loss is Loss.DIED:
                 # A child normally logs that its task has outlasted the timeout. A frozen child cannot, so say it here.

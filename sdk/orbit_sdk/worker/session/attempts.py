@@ -55,6 +55,7 @@ class Attempt:
     started_at: float = 0.0
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
+    lease_seconds: float = 0.0  # The length of a whole lease.
     hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
     expires_at: float = math.inf  # The deadline of its task.
 

@@ -46,6 +46,7 @@ class LeaseClock:
         deadline = attempt.task.get("deadline_at")
         if deadline is not None:
             attempt.expires_at = parse_instant(deadline).timestamp() - self._server_offset
+        attempt.lease_seconds = self.lease_seconds
         attempt.renew_at = now + self.lease_seconds / 3  # This leaves time for another try if a renewal fails.
 
     def time_limit(self, attempt: Attempt) -> float:

@@ -12,6 +12,7 @@ from typing import Any
 from django.conf import settings
 
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.attempts import shutdown_reports
 from tasks_app.domain.tasks.attempts.late_reports import LateReports
 from tasks_app.domain.tasks.attempts.task_errors import error_to_store
 from tasks_app.domain.tasks.ledger.transitions import Ledger
@@ -23,7 +24,7 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait
-from tasks_app.rules.endings import DRAIN_EXPIRED, Ending, Report, ending_of
+from tasks_app.rules.endings import Ending, Report, ending_of
 from tasks_app.shared.backoff import jitter_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
@@ -46,6 +47,8 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
             result = replace(committed[report_key], answer=Answer.ALREADY)
         elif running_row is None:
             result = late_reports.answer(item, digest, tasks.rows.get(item.ref.task_id))
+        elif shutdown_reports.is_shutdown_report(item):
+            result = _accept_shutdown_report(ledger, item, digest, running_row, declarations)
         else:
             result = _finish_running(ledger, item, digest, running_row, declarations)
         if result.answer is Answer.COMMITTED:
@@ -75,17 +78,44 @@ def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None
     """Ends the attempt of a locked RUNNING task whose lease has expired. A batch can share its `declarations`."""
     tx = ledger.tx
     assert row.attempt_id is not None
+    declarations = declarations or Declarations(tx, [row])
+    if declarations.has_stopped(row):
+        _apply_shutdown_report(ledger, row, declarations)
+        return
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    ending = _decide_ending(tx, row, item=None, declarations=declarations or Declarations(tx, [row]))
+    ending = _decide_ending(tx, row, item=None, declarations=declarations)
     _end_or_retry(ledger, row, ending, item=None)
     tx.after_commit(telemetry.LEASES_LOST.inc)
+
+
+def _accept_shutdown_report(
+    ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
+) -> Result:
+    """Stores the report, and leaves the task running until its lease ends (see `shutdown_reports.py`)."""
+    if declarations.has_stopped(row):
+        return Result(item.ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+    shutdown_reports.store(ledger, row, item, digest)
+    return Result(item.ref.attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
+
+
+def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarations) -> None:
+    """Ends the attempt as its worker reported before the lease ended."""
+    item, digest, stopped_at = shutdown_reports.read(row)
+    ending = _decide_ending(ledger.tx, row, item, declarations, stopped_at=stopped_at)
+    _record_metrics(ledger.tx, row, item, ending)
+    ledger.end_attempt(item.ref.attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
+    _end_or_retry(ledger, row, ending, item)
 
 
 # -- Deciding
 
 
-def _decide_ending(tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations) -> Ending:
+def _decide_ending(
+    tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations, *, stopped_at: int | None = None
+) -> Ending:
     """Returns how the attempt ends. `item` is the worker's report, which an expired lease does not have.
+
+    `stopped_at` is when the worker's shutdown ended the attempt, if it did.
 
     If nobody knows whether the attempt took effect, the ending depends on what its worker declared about the handler.
     After a crash, for example, an atomic task may be retried, whereas a task with a reconcile function becomes UNKNOWN
@@ -106,8 +136,10 @@ def _decide_ending(tx: Tx, row: TaskRow, item: FinishItem | None, declarations: 
         decide = partial(
             decide, retryable=item.retryable, retry_requested=item.retry_requested, retry_after_ms=item.retry_after_ms
         )
-        if _was_stopped_by_shutdown(item):
-            running = replace(running, ends_with_drain=True)
+    if stopped_at is not None:
+        running = replace(running, ends_with_drain=True)
+        if running.attempt_timeout_at is not None and stopped_at < running.attempt_timeout_at:
+            running = replace(running, attempt_timeout_at=None)  # Its code has not exceeded the timeout.
     if report in _REPORTS_THAT_MAY_RETRY and _may_have_waited(row):
         running = replace(running, uncounted=uncounted_attempts.count(tx, row.task_id))
     if running.ends_with_drain:
@@ -120,11 +152,6 @@ def _decide_ending(tx: Tx, row: TaskRow, item: FinishItem | None, declarations: 
     inquiry_rows.open_if_declared(tx, row, declared)
     has_reconcile = declared.kind is InquiryKind.TASK
     return decide(replace(running, is_atomic=declared.is_atomic, has_reconcile=has_reconcile))
-
-
-def _was_stopped_by_shutdown(item: FinishItem) -> bool:
-    """Whether the worker gave up the attempt because it was shutting down and its time for that ran out."""
-    return item.outcome is Report.LEASE_ENDED and item.error is not None and item.error.code == DRAIN_EXPIRED
 
 
 def _may_have_waited(row: TaskRow) -> bool:

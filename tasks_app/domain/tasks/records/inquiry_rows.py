@@ -15,6 +15,7 @@ An inquiry is opened in three situations:
 
 from collections.abc import Collection
 from functools import cached_property
+from typing import NamedTuple
 
 from django.conf import settings
 
@@ -59,8 +60,13 @@ def open_inquiry(
         Inquiry.objects.create(task_id=row.task_id, **columns)
 
 
+class _RunningAttempt(NamedTuple):
+    declaration: Declaration
+    has_stopped: bool
+
+
 class Declarations:
-    """What the workers of locked RUNNING tasks declared for their handlers. The first use reads them all."""
+    """What the workers of locked RUNNING tasks declared about their attempts. The first use reads them all."""
 
     def __init__(self, tx: Tx, rows: Collection[TaskRow]) -> None:
         self._tx = tx
@@ -68,17 +74,27 @@ class Declarations:
 
     def of(self, row: TaskRow) -> Declaration:
         """Returns whether the task's attempt is atomic or can be reconciled. Neither applies while a step is open."""
-        return UNDECLARED if row.steps == Steps.OPEN else self._by_attempt.get(row.attempt_id, UNDECLARED)
+        attempt = self._by_attempt.get(row.attempt_id)
+        return UNDECLARED if attempt is None or row.steps == Steps.OPEN else attempt.declaration
+
+    def has_stopped(self, row: TaskRow) -> bool:
+        """Whether the worker has reported that its shutdown ended the attempt's code."""
+        attempt = self._by_attempt.get(row.attempt_id)
+        return attempt is not None and attempt.has_stopped
 
     @cached_property
-    def _by_attempt(self) -> dict[str | None, Declaration]:
+    def _by_attempt(self) -> dict[str | None, _RunningAttempt]:
         attempt_ids = [row.attempt_id for row in self._rows if row.state is TaskState.RUNNING]
+        table = f"orbit_attempt{self._tx.dialect.force_primary_key()}"
         found = self._tx.rows(
-            f"SELECT attempt_id, is_atomic, reconcile_after_ms FROM orbit_attempt{self._tx.dialect.force_primary_key()}"
+            f"SELECT attempt_id, is_atomic, reconcile_after_ms, stopped_at FROM {table}"
             f" WHERE attempt_id IN ({placeholders(attempt_ids)})",
             attempt_ids,
         )
-        return {attempt_id: Declaration(bool(is_atomic), after_ms) for attempt_id, is_atomic, after_ms in found}
+        return {
+            attempt_id: _RunningAttempt(Declaration(bool(is_atomic), after_ms), has_stopped=stopped_at is not None)
+            for attempt_id, is_atomic, after_ms, stopped_at in found
+        }
 
 
 def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:

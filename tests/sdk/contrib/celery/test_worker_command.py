@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.contrib.celery.worker_project import CELERY, MANAGE, TASKS, Site, have_ended, parent_of
+from tests.support.deadlines import age_task, end_current_leases
 from tests.support.sdk.node_project import SECONDS
 from tests.support.waiting import eventually
 
@@ -215,6 +216,11 @@ def test_orderly_stops_are_no_crashes_of_a_late_task(site):
             worker.process.send_signal(number)
             assert worker.process.wait(SECONDS) == 1, worker.output()
             assert worker.notes("worker_shutting_down")[0]["how"] == how
+        [(wait_us,)] = site.project.rows(
+            f"SELECT available_at - updated_at FROM orbit_task WHERE task_id = '{task_id}'"
+        )
+        assert wait_us > 20_000_000  # What the killed child has left running gets a lease to end.
+        age_task(site.project.database_url, task_id, 60)
 
     assert "900 s, but a shutdown stops tasks after 0 s" in worker.output()
     (site.folder / "late").touch()
@@ -231,7 +237,10 @@ def test_a_cold_stop_leaves_a_plain_task_unknown_and_names_the_cause(site):
         worker.process.send_signal(signal.SIGQUIT)
 
         assert worker.process.wait(SECONDS) == 1
-    assert site.project.rows(f"SELECT state FROM orbit_task WHERE task_id = '{task_id}'") == [("UNKNOWN",)]
+    end_current_leases(site.project.database_url)
+    with site.working(*CELERY, "-c1"):
+        state = f"SELECT state FROM orbit_task WHERE task_id = '{task_id}'"
+        eventually(lambda: site.project.rows(state) == [("UNKNOWN",)], SECONDS)
     assert "DRAIN_EXPIRED" in str(site.project.rows(f"SELECT * FROM orbit_attempt WHERE task_id = '{task_id}'"))
 
 

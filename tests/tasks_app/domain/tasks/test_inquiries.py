@@ -373,8 +373,10 @@ def test_an_uncertain_commit_is_retried_and_remembered(tenant: Tenant, atomic: W
 
 def test_an_atomic_attempt_that_a_drain_has_stopped_may_have_committed(tenant: Tenant, atomic: Worker):
     last, retried = atomic.run(retry=RetryPolicy.safe(max_attempts=1)), atomic.run(retry=SLOW_RETRY)
-    assert f.finish(last, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED").state is S.UNKNOWN
-    assert f.finish(retried, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED").state is S.READY
+    for task in (last, retried):
+        f.finish(task, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED")
+        f.lose(task)
+    assert (f.state(last), f.state(retried)) == (S.UNKNOWN, S.READY)
     assert f.cancel(tenant, retried).state is S.UNKNOWN
 
 
@@ -382,6 +384,7 @@ def test_a_drain_that_stops_an_open_step_leaves_the_task_unknown(worker: Worker)
     task = worker.run(retry=SLOW_RETRY)
     f.step(task, "charge", StepEvent.BEGUN)
     f.finish(task, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED")
+    f.lose(task)
     assert (f.state(task), f.row(task).error_code, f.row(task).losses) == (S.UNKNOWN, "STEP_UNKNOWN", 0)
 
 

@@ -5,6 +5,8 @@ by a shutdown (INTERRUPTED). The task's `Delivery` shows whether the function wa
 the task can simply run again. If it was, the task's options decide.
 """
 
+from datetime import UTC, datetime, timedelta
+
 from celery import Celery
 from django.db import Error as DatabaseError
 
@@ -16,19 +18,23 @@ from orbit_sdk.contrib.celery.options import submission_options
 from orbit_sdk.contrib.celery.worker.late_endings import is_plain
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.pooling import release_connections
+from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.states import RetryMode
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.handling.atomic import postponed
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.outcomes import Report, failure, report_of_exception
+from orbit_sdk.worker.outcomes import Report, Suspended, failure, report_of_exception
 from orbit_sdk.worker.running.pool import Loss, report_of_loss
+from orbit_sdk.worker.session.attempts import Attempt
 
 
-def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_tasks: bool) -> Report | None:
+def report(
+    app: Celery, attempt: Attempt, ctx: Context, loss: Loss, message: str, *, fails_plain_tasks: bool
+) -> Report | None:
     """Return the report for an attempt whose child is lost, or None to let its lease expire.
 
-    - The task runs again after a short wait if it was not running, or if a shutdown interrupted it and it is safe to
-      repeat. The wait uses none of its retries.
+    - The task runs again after a wait if it was not running, or if a shutdown interrupted it and it is safe to repeat.
+      The wait uses none of its retries.
     - With `fails_plain_tasks`, a task whose child has died fails with WORKER_LOST, as it does in Celery. That applies
       only to a *plain* task, which has no safe retry policy, no `atomic` and no `reconcile`.
     - Any other loss is reported as for a task of Orbit's own.
@@ -42,9 +48,15 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
     is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
     may_repeat = is_safe or (options.atomic and options.retry is None)
     repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
-    if not was_running or repeats_after_shutdown:
-        if was_running:
-            _requeue(ctx)
+    # A statement or a request of the killed child may still be running elsewhere, so it gets as long as a lost lease
+    # would give it. A wait would free the key of an `exclusive` task meanwhile.
+    if was_running and repeats_after_shutdown and not ctx.task.exclusive:
+        _requeue(ctx)
+        ctx.log.warning("%s; trying again in %d s", message, attempt.lease_seconds)
+        until = datetime.now(UTC) + timedelta(seconds=attempt.lease_seconds)
+        wait = Suspended({"until": format_instant(until)}, is_postponed=True)
+        return report_of_exception(wait, asked_to_stop=False, with_traceback=False)
+    if not was_running:
         short_wait = postponed(ctx, message)  # the exception with which a handler asks to run again later
         return report_of_exception(short_wait, asked_to_stop=False, with_traceback=False)
     fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])

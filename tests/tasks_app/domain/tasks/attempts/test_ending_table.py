@@ -140,6 +140,7 @@ def test_a_reported_loss_ends_like_an_expired_lease(tenant: Tenant, asked, repor
 
 def stop_in_order(offer: Offer) -> None:
     assert f.finish(offer, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED").answer is Answer.COMMITTED
+    f.lose(offer)
 
 
 def test_orderly_stops_use_attempts_but_are_no_losses_and_need_no_backoff(tenant: Tenant):

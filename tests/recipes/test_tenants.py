@@ -87,7 +87,7 @@ def test_a_task_has_its_tenant_however_it_comes_about(shop):
         shop.web(f"shop.tasks.note.get_backend().client.replay_task({tenant!r}, {failed!r}).task_id")
 
     wait_for_both_tenants(shop, "aenqueue", "enqueue_many", "process", "child-of-process", "atomic", "on_commit")
-    wait_for_both_tenants(shop, "reconcile", "on_settled", "replay", "schedule")
+    wait_for_both_tenants(shop, "reconcile", "reconcile-of-step", "pool", "on_settled", "replay", "schedule")
 
 
 def test_cancel_all_spares_the_other_tenant(shop):

@@ -11,9 +11,9 @@ import concurrent.futures
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any, NamedTuple
 
 # Tasks that are accepted later than this after a recovery get no restore token. Without a limit, a task that always
@@ -35,6 +35,7 @@ class Scope(NamedTuple):
     # or None if the work has ended.
     defer_child: Callable[[str, Any], Any] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
+    activate_tenant: Callable[[], AbstractContextManager[None]] | None = None  # around each call in a thread pool
 
 
 _EMPTY = Scope()
@@ -94,10 +95,19 @@ def _follow_into_thread_pools() -> None:
             return original(pool, function, *args, **kwargs)
         if not isinstance(pool, pickling_pool):
             function = entered(scope)(function)  # A context manager from `contextmanager` is also a decorator.
+            if scope.activate_tenant is not None:  # It runs outside the scope, because it may use a pool itself.
+                function = partial(_call_inside, scope.activate_tenant, function)
         with entered(_EMPTY):  # A thread that the pool starts here also serves other attempts.
             return original(pool, function, *args, **kwargs)
 
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign,assignment]
+
+
+def _call_inside(
+    manager: Callable[[], AbstractContextManager[None]], function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    with manager():
+        return function(*args, **kwargs)
 
 
 @cache

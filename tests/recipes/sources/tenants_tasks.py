@@ -1,6 +1,7 @@
 # This source follows the recipe's `shop/tasks.py`, which defines some of its names.
 # ruff: noqa: F821
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -99,6 +100,22 @@ def charge():
     raise Unknown
 
 
+def lose_answer():
+    raise Unknown
+
+
+def find_step():
+    record("reconcile-of-step")
+    return Done(None)
+
+
+@task(steps=True, takes_context=True)
+def charge_in_step(context):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(record, "pool").result()
+    context.using(once=True, reconcile=find_step).step("charge", lose_answer)
+
+
 @task
 def tick():
     record("schedule")
@@ -108,6 +125,6 @@ def tick():
 @task
 def enqueue_the_others():
     note.enqueue_many([(["enqueue_many"], {})])
-    for other in (in_process, in_transaction, fails_once, charge):
+    for other in (in_process, in_transaction, fails_once, charge, charge_in_step):
         other.enqueue()
     tick.set_schedule("often", timedelta(seconds=1))

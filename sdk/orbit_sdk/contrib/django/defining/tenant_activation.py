@@ -8,9 +8,11 @@ tenant.
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from orbit_sdk.contrib.django.defining import tenants
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.tasks.execution import Middleware, load_middleware
 
 Activation = Callable[[], AbstractContextManager[None]]
@@ -50,10 +52,18 @@ def activated(settings: Mapping[str, Any], tenant: str | None, attempt: object =
         return
     entered = ExitStack() if tenants.is_active(settings, tenant) else _enter(settings, tenant, attempt)
     try:
-        with tenants.defaulting_to(tenant):
+        with tenants.defaulting_to(tenant), in_thread_pools(settings, tenant, attempt):
             yield
     finally:
         entered.close()
+
+
+def in_thread_pools(settings: Mapping[str, Any], tenant: str | None, attempt: object) -> AbstractContextManager[None]:
+    """Return a context manager that activates the tenant for the functions that its block gives to thread pools."""
+    if tenant is None or settings.get("CURRENT_TENANT") is None:
+        return nullcontext()
+    activation = partial(activated, settings, tenant, attempt)
+    return attempt_scope.entered(attempt_scope.current()._replace(activate_tenant=activation))
 
 
 @contextmanager

@@ -16,7 +16,7 @@ worker lost its lease. `task_finished` is not sent for an attempt that ends beca
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -110,13 +110,18 @@ def _reconciler_for(task: DjangoTask, options: TaskOptions, enter_attempt: Enter
     return reconciler(reconcile, enter_attempt, partial(storable, types_of(task)))
 
 
+@contextmanager
 def _enter_attempt(
     task: DjangoTask, options: TaskOptions, alias: str, middleware: list[Middleware], ctx: Context, payload: Any
-) -> AbstractContextManager[None]:
-    """Return the context manager that applies the middleware around a reconcile function."""
+) -> Iterator[None]:
+    """Apply the middleware around a reconcile function."""
     result = _result_of_attempt(task, alias, ctx, payload)
     context = OrbitTaskContext(task_result=result, _context=ctx)
-    return attempt(ctx, *_copied_arguments(result), options=options, middleware=middleware, task_context=context)
+    with (
+        attempt(ctx, *_copied_arguments(result), options=options, middleware=middleware, task_context=context),
+        tenant_activation.in_thread_pools(task_backends[alias].options, context.tenant, context),
+    ):
+        yield
 
 
 def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
@@ -193,7 +198,7 @@ def run_attempt(
     try:
         if middleware is None:
             middleware = _middleware_of(backend)
-        call = partial(_call_task, task, options, middleware, result, ctx)
+        call = partial(_call_task, task, options, backend, middleware, result, ctx)
         if options.atomic:
             may_repeat = partial(may_repeat_atomic, ctx, options)
             # The transaction includes the middleware, so that nothing can fail the task after its commit.
@@ -252,7 +257,12 @@ def _copy(value: Any) -> Any:
 
 
 def _call_task(
-    task: DjangoTask, options: TaskOptions, middleware: list[Middleware], result: OrbitTaskResult, ctx: Context
+    task: DjangoTask,
+    options: TaskOptions,
+    backend: DjangoBackend,
+    middleware: list[Middleware],
+    result: OrbitTaskResult,
+    ctx: Context,
 ) -> Any:
     """Call the task's function inside its middleware, and return the value in the form in which it is stored."""
     context = OrbitTaskContext(task_result=result, _context=ctx)
@@ -261,7 +271,10 @@ def _call_task(
     else:
         # The in-memory Orbit offers steps to every handler, which would hide a missing option.
         AttemptState(ctx).forbid_steps()
-    with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
+    with (
+        attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context),
+        tenant_activation.in_thread_pools(backend.options, context.tenant, context),
+    ):
         args = [context, *ctx.args] if task.takes_context else ctx.args
         if iscoroutinefunction(task.func):
             value = _call_async(partial(task.func, *args, **ctx.kwargs), ctx)

@@ -1,6 +1,7 @@
 """While a tenant is active, other tasks do not exist, and all of a task's code runs with the task's tenant."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest.mock import patch
 
@@ -250,3 +251,18 @@ def test_an_async_task_and_the_threads_of_its_steps_have_the_tenant(orbit):
     orbit.run_pending()
 
     assert SEEN == ["acme"] * 3
+
+
+def test_a_thread_pool_has_the_tenant_of_the_task_that_uses_it(orbit, monkeypatch):
+    with ThreadPoolExecutor(1) as pool:
+        monkeypatch.setattr(use_pool, "pool", pool, raising=False)
+        for tenant in ("acme", "globex", None):
+            with use_tenant(tenant):
+                task(use_pool).enqueue()
+            orbit.run_pending()
+
+    assert SEEN == ["acme", "globex", None]
+
+
+def use_pool():
+    use_pool.pool.submit(see).result()

@@ -1,5 +1,6 @@
 """Both relays deliver the changes of schedules that a process without credentials has stored."""
 
+import json
 from datetime import timedelta
 from unittest.mock import Mock, patch
 from uuid import UUID
@@ -70,6 +71,16 @@ def test_changes_arrive_in_order_and_are_hidden_from_earlier_relays(send, report
     ((name, text),) = plans(send).items()
     assert name == "a" and str(CUSTOMER) in text and "0 7 * * *" in text
     assert not OutboxCommand.objects.exists()
+
+
+def test_a_change_says_which_options_its_call_has_chosen(send, report):
+    report.using(retry=2, timeout=5).set_schedule("a", "@daily", args=[CUSTOMER])
+
+    with patch("orbit_sdk.tasks.named_schedules._set_plan") as set_plan:
+        send()
+
+    own_options = json.loads(Plan.objects.get().own_options) if is_node(send) else set_plan.call_args.args[-1]
+    assert set(own_options) == {"retry", "attempt_timeout_ms"}
 
 
 def test_a_second_relay_neither_repeats_nor_overtakes_a_change(send, report):

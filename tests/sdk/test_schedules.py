@@ -146,19 +146,8 @@ def test_a_removed_schedule_is_a_warning(caplog: pytest.LogCaptureFixture) -> No
     ]
 
 
-class PredatesAliases(FailsTwice):
-    def send(self, request: Request, *, timeout: float) -> Response:
-        response = super().send(request, timeout=timeout)
-        if b"aliases" not in (request.body or b""):
-            return response
-        field = "tasks" if "tasks" in self.bodies[-1] else "plans[0].aliases"
-        details = [{"field": field, "reason": "is not a known field"}]
-        error = {"code": "INVALID_ARGUMENT", "message": "refused", "details": details}
-        return Response(400, response.headers, json.dumps({"request_id": "0" * 32, "error": error}).encode())
-
-
-def test_aliases_are_sent_unless_the_server_predates_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    transport, app = PredatesAliases((403, "PERMISSION_DENIED")), App()
+def test_a_sync_has_the_aliases_of_tasks_and_schedules(monkeypatch: pytest.MonkeyPatch) -> None:
+    transport, app = FailsTwice((403, "PERMISSION_DENIED")), App()
     app.task(name="clean", schedule="@daily", aliases=["purge"], queue="a" * 32)(lambda: None)
     with orbit_in_memory():
         found = app_schedules(app)
@@ -170,5 +159,4 @@ def test_aliases_are_sent_unless_the_server_predates_them(monkeypatch: pytest.Mo
     ).run(transport.stopping)
 
     assert transport.bodies[0]["tasks"] == [{"handler": "clean", "queue": "a" * 32, "aliases": ["purge"]}]
-    sent = [body["plans"][0].get("aliases") for body in transport.bodies[1:3]]
-    assert sent == [["purge", "clean@v1", "purge@v1"], None]
+    assert transport.bodies[0]["plans"][0]["aliases"] == ["purge", "clean@v1", "purge@v1"]

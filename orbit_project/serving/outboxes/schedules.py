@@ -22,7 +22,8 @@ def apply_change(principal: Principal, change: Change) -> None:
         times = json.dumps(change.times, separators=(",", ":"))
         task = plan_task_of(principal, change.request)
         text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{task}}}'
-        editing.set_by_name(principal, change.name, read_definition(parse_document(text)), actor=SYSTEM)
+        definition = read_definition(parse_document(text))
+        editing.set_by_name(principal, change.name, definition, actor=SYSTEM, own_options=change.own_options)
     for name in change.deleted:
         # When a task is renamed, its plans are renamed too. A change that only deletes may use the former name, so
         # `renamed` also finds the plans that once had that name.

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.sending import check_before_sending, send_schedule_change
 from orbit_sdk.limits import NAME_LENGTH_MAX
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedules import DeclaredTask, TaskPlan, task_name_in_errors
+from orbit_sdk.tasks.schedule_refresh import DeclaredTask
+from orbit_sdk.tasks.schedules import TaskPlan, task_name_in_errors
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 
 if TYPE_CHECKING:
@@ -43,12 +46,16 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
 
 
 def declared_tasks(app: App) -> list[DeclaredTask]:
-    """Return each task's name, queue and aliases, which a worker sends to Orbit.
+    """Return the tasks that the plans of `set_schedule` follow. Such a plan is not declared in code."""
+    return [
+        DeclaredTask(task.name, task.version, task.queue, task.priority, task.options, partial(_run_of, task))
+        for task in app.tasks.values()
+    ]
 
-    A plan that `set_schedule` has created is not declared in code. With this list, Orbit can still update such a plan
-    when its task is renamed or moves to another queue.
-    """
-    return [DeclaredTask(task.name, task.queue, task.options.aliases or ()) for task in app.tasks.values()]
+
+def _run_of(task: AppTask[Any, Any], stored: Mapping[str, Any]) -> SubmitTask:
+    """Build the submission for the arguments of a plan's stored task."""
+    return task.request(*task._arguments_in(stored["payload"]))
 
 
 def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:

@@ -377,9 +377,8 @@ class AppTask(Schedulable, Generic[P, R]):
             return run_coroutine_or_wait
         return lambda ctx, payload: run_or_wait(ctx, self.options, partial(run, ctx, payload))
 
-    @contextmanager
-    def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
-        """Check the payload, restore its arguments and enter the middleware. Yield the function, ready to call."""
+    def _arguments_in(self, payload: Any) -> tuple[list[Any], dict[str, Any]]:
+        """Check the payload, and return its arguments with their types restored. Raises Fail."""
         has_expected_keys = isinstance(payload, dict) and payload.keys() - {"typed"} == {"args", "kwargs"}
         if not has_expected_keys or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
@@ -393,7 +392,12 @@ class AppTask(Schedulable, Generic[P, R]):
         # First convert the arguments that `typed` lists, such as UUIDs, to their annotated types. Then restore the
         # tuples and enum members, which were sent as plain lists and values.
         args, kwargs = self._types.arguments(*wrapped_arguments(payload["args"], payload["kwargs"], typed))
-        args, kwargs = self._restored_arguments(args, kwargs)
+        return self._restored_arguments(args, kwargs)
+
+    @contextmanager
+    def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
+        """Check the payload, restore its arguments and enter the middleware. Yield the function, ready to call."""
+        args, kwargs = self._arguments_in(payload)
         # This stores the arguments in `ctx`, where middleware may change them, and enters the middleware.
         with execution.attempt(ctx, args, kwargs, options=self.options, middleware=middleware):
             context: list[Any] = [ctx] if self._takes_context else []

@@ -34,6 +34,16 @@ class Plan(RawModel):
 
 
 @dataclass(frozen=True)
+class OutdatedPlan(RawModel):
+    """A plan that was set at run time, whose options a worker must compute. `task` is that of its definition."""
+
+    plan_id: Id
+    name: str
+    version: int
+    task: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
 class PlanSync(RawModel):
     """What `sync_plans` did, by plan name. `in_effect` is false while a running worker declares a newer set."""
 
@@ -42,6 +52,7 @@ class PlanSync(RawModel):
     updated: tuple[str, ...]
     removed: tuple[str, ...]
     conflicts: tuple[str, ...]
+    to_refresh: tuple[OutdatedPlan, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ A *plan* is the server's record of a schedule, and is named `<task name>:<schedu
 former names, under which older plans may still exist.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -16,13 +16,14 @@ from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.queue_names import look_up_again
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
 from orbit_sdk.encoding.names import checked_name
-from orbit_sdk.encoding.wire import post
-from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, NotFound
+from orbit_sdk.encoding.wire import post, without_none
+from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedules import TaskPlan, is_unknown_field
+from orbit_sdk.tasks.schedule_refresh import MEMBER_BY_OPTION
+from orbit_sdk.tasks.schedules import TaskPlan
 from orbit_sdk.tasks.submission_rules import check_submission
 
 
@@ -43,7 +44,7 @@ class Schedulable:
         """Create or replace this task's schedule `name`. The parameters are those of `Schedule`. Safe to repeat.
 
         With the outbox, the change commits with the current transaction, and a relay delivers it. Without it, the call
-        raises ConnectionLost if Orbit does not respond, and FailedPrecondition at the namespace's limit of schedules.
+        raises ConnectionLost if Orbit does not respond, and FailedPrecondition at an operator's limit of schedules.
         """
         self._change_schedule(name, Schedule(name, when, args=args, kwargs=kwargs, timezone=timezone))
 
@@ -104,26 +105,33 @@ class ScheduleChange(NamedTuple):
     deleted: list[str]
     times: dict[str, Any]  # when it fires: an interval, or a cron expression and a time zone
     task: SubmitTask | None
+    own_options: list[str] | None = None  # the members of `task` that its call has chosen, which deploys do not change
 
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
-            _set_plan(client, self.name, self.times, self.task)
+            _set_plan(client, self.name, self.times, self.task, self.own_options)
         # If the task "old" was renamed to "new", its plan "old:daily" may have moved to "new:daily". `renamed=True`
         # makes the server follow that move. A deletion wants that. After a set, it would delete the plan just set.
         is_deletion = self.task is None
         for name in self.deleted:
-            _delete_plan(client, name, renamed=is_deletion)
+            client.call(post("/v1/plans:delete", {"name": name, "renamed": is_deletion}, any_object))
 
 
-def schedule_change(task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None) -> ScheduleChange:
-    """The change that stores `plan` as the schedule `name`, or deletes it for None. Raises ConfigError."""
+def schedule_change(
+    task_name: str, options: TaskOptions, name: str, plan: TaskPlan | None, overridden: Collection[str] = ()
+) -> ScheduleChange:
+    """The change that stores `plan` as the schedule `name`, or deletes it for None. Raises ConfigError.
+
+    `overridden` names the options that the call has set, instead of the task's definition.
+    """
     if any(declared.name == name for declared in options.named_schedules):
         raise ConfigError(f"the schedule {name!r} is declared in code, so change it there")
     current, *former = _plan_names([task_name, *(options.aliases or ())], name)
     # The plans under the task's former names are deleted in both cases, because they would keep firing.
     if plan is None:
         return ScheduleChange(current, deleted=[current, *former], times={}, task=None)
-    return ScheduleChange(current, deleted=former, times=plan.times, task=plan.run)
+    own_options = [member for option, member in MEMBER_BY_OPTION.items() if option in overridden]
+    return ScheduleChange(current, deleted=former, times=plan.times, task=plan.run, own_options=own_options)
 
 
 def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
@@ -134,8 +142,11 @@ def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
 
 
 @looks_up_queues  # If the queue's name is unknown, this lists the queues and calls the function again.
-def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: SubmitTask) -> None:
-    call = post("/v1/plans:set", {"name": name, "definition": client.plan_definition(task, **times)}, any_object)
+def _set_plan(
+    client: OrbitClient, name: str, times: dict[str, Any], task: SubmitTask, own_options: list[str] | None
+) -> None:
+    document = {"name": name, "definition": client.plan_definition(task, **times), "own_options": own_options}
+    call = post("/v1/plans:set", without_none(document), any_object)
     try:
         client.call(call)
     except NotFound as error:
@@ -145,19 +156,3 @@ def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: Submi
         if not queue_was_deleted or not look_up_again(client, task.queue):
             raise
         client.call(call)
-
-
-def _delete_plan(client: OrbitClient, name: str, *, renamed: bool) -> None:
-    """Delete a plan. A server that does not know the field `renamed` is asked again without it.
-
-    `renamed` asks the server to delete the plan even if a newer worker has moved it to the task's new name, which the
-    calling code may not know yet.
-    """
-    if renamed:
-        try:
-            client.call(post("/v1/plans:delete", {"name": name, "renamed": True}, any_object))
-            return
-        except InvalidArgument as error:
-            if not is_unknown_field(error, "renamed"):
-                raise
-    client.call(post("/v1/plans:delete", {"name": name}, any_object))

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_again
@@ -28,8 +28,9 @@ from orbit_sdk.errors import (
     PayloadTooLarge,
     PermissionDenied,
 )
-from orbit_sdk.models.plans import PlanSync
+from orbit_sdk.models.plans import OutdatedPlan, PlanSync
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.schedule_refresh import DeclaredTask, options_digest, refreshes
 
 _log = logging.getLogger("orbit_sdk.schedules")
 
@@ -72,14 +73,6 @@ class TaskPlan:
         return client.plan_definition(self.run, **self.times)
 
 
-class DeclaredTask(NamedTuple):
-    """A task's current name and queue. Orbit updates the plans that `set_schedule` has made to match them."""
-
-    handler: str
-    queue: str
-    aliases: Sequence[str]
-
-
 @contextmanager
 def task_name_in_errors(name: str) -> Iterator[None]:
     """Put the task's name into an error in its options. One such error keeps all schedules from being synced."""
@@ -93,7 +86,7 @@ class ScheduleSync:
     """Declares the schedules of the program `source` to Orbit for as long as a worker runs.
 
     `find` returns the program's schedules. A program without any also syncs, because its last one may just have been
-    deleted. `tasks` lists the program's tasks, so that schedules set at run time follow a new name or queue.
+    deleted. `tasks` lists the program's tasks, so that schedules set at run time follow their changes.
     """
 
     def __init__(
@@ -106,7 +99,8 @@ class ScheduleSync:
         self._credentials = credentials
         self._source = source
         self._find = find
-        self._tasks = _task_documents(tasks)
+        self._tasks = tasks
+        self._outdated: Sequence[OutdatedPlan] = ()  # the plans whose options the next sync sends
         # The result of `find`. It is None until a call of `find` has succeeded.
         self._schedules: Sequence[TaskPlan] | None = None
         self._problem: str | None = None  # the last one that was logged
@@ -133,7 +127,9 @@ class ScheduleSync:
                 else:
                     has_synced = True
                     self._log_result(result)
-                    stopping.wait(SYNC_SECONDS if result.in_effect else RETRY_SECONDS)
+                    self._outdated = result.to_refresh
+                    if not self._outdated:
+                        stopping.wait(SYNC_SECONDS if result.in_effect else RETRY_SECONDS)
             if has_synced:
                 self._withdraw(client, worker_id)
 
@@ -152,38 +148,29 @@ class ScheduleSync:
         aliases = {
             schedule.name: [name for name in schedule.aliases if name not in plans] for schedule in self._schedules
         }
-        send = partial(client.sync_plans, self._source, plans, worker_id=worker_id)
+        send = partial(client.sync_plans, self._source, plans, worker_id=worker_id, aliases=aliases)
         try:
-            return self._send_what_is_supported(send, aliases)
+            return self._send_with_tasks(send)
         except NotFound as error:
             has_restored_queue = self._restore_queues(client, error)
             if not has_restored_queue:
                 raise
-            return self._send_what_is_supported(send, aliases)
+            return self._send_with_tasks(send)
 
-    def _send_what_is_supported(self, send: Callable[..., PlanSync], aliases: dict[str, list[str]]) -> PlanSync:
-        """Send the schedules with `tasks` and `aliases`, then without `tasks`, and then without either.
-
-        Each further request is made only if the server has refused the field. An older server does not know these
-        fields, and the list of tasks can be invalid or too large. Neither must keep the schedules from being synced.
-        """
-        if self._tasks:
-            try:
-                return send(aliases=aliases, tasks=self._tasks)
-            except (InvalidArgument, PayloadTooLarge) as error:
-                if not is_unknown_field(error, "tasks"):
-                    # The server knows the field, so the list of tasks or the schedules are at fault. If the request
-                    # succeeds without the list, the list is not sent again. Otherwise this raises.
-                    result = send(aliases=aliases)
-                    _log.warning("Schedules that were set at run time cannot follow their tasks: %s", error.message)
-                    self._tasks = []
-                    return result
+    def _send_with_tasks(self, send: Callable[..., PlanSync]) -> PlanSync:
+        """Send the schedules with the tasks. A list of tasks that is invalid or too large must not stop the sync."""
+        if not self._tasks:
+            return send()
+        outdated, self._outdated = self._outdated, ()
+        answers = refreshes(outdated, self._tasks) if outdated else []
+        documents, digest = _task_documents(self._tasks), options_digest(self._tasks)
         try:
-            return send(aliases=aliases)
-        except InvalidArgument as error:
-            if not is_unknown_field(error, "aliases"):
-                raise
-        return send()
+            return send(tasks=documents, options_digest=digest, refreshes=answers)
+        except (InvalidArgument, PayloadTooLarge) as error:
+            result = send()  # This raises if the schedules are at fault.
+            _log.error("Schedules that were set at run time cannot follow their tasks: %s", error.message)
+            self._tasks = ()
+            return result
 
     def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
         """If the error is due to a deleted queue, look up the schedules' queues again. Return whether any exists.
@@ -244,17 +231,9 @@ def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
         document = documents.setdefault(task.handler, {"handler": task.handler, "queue": task.queue})
         if document.get("queue") != task.queue:
             document.pop("queue", None)
-        if task.aliases:
-            document["aliases"] = sorted({*document.get("aliases", ()), *task.aliases})
+        if task.options.aliases:
+            document["aliases"] = sorted({*document.get("aliases", ()), *task.options.aliases})
     return list(documents.values())
-
-
-def is_unknown_field(error: ApiError, name: str) -> bool:
-    """Whether the server predates a field of the request."""
-    return any(
-        str(detail.get("field")).rpartition(".")[2] == name and detail.get("reason") == "is not a known field"
-        for detail in error.details
-    )
 
 
 def _explained(error: Exception) -> str:

@@ -35,6 +35,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "LiftHoldRequest": {"key": "customer:42"},
     "PauseRequest": {"reason": "The provider is down."},
     "PlanRequest": {"name": "nightly-echo", "definition": _DEFINITION},
+    "PlanSetRequest": {"name": "nightly-echo", "definition": _DEFINITION},
     "PlanName": {"name": "nightly-echo"},
     "PlanVersionRequest": {"definition": {**_DEFINITION, "schedule": {"interval_ms": 3_600_000}}},
     "PlanActivation": {"version": 2, "revision": "2"},

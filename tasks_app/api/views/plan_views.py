@@ -17,13 +17,15 @@ from tasks_app.api.description.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Re
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.responses import visibility
 from tasks_app.api.responses.documents import firing_document
+from tasks_app.api.responses.envelope import RawJson
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain import deletion
-from tasks_app.domain.plans import editing, firing, plans, sources, syncing
+from tasks_app.domain.plans import editing, firing, plans, refreshing, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.plans.task_history import DeclaredTask
+from tasks_app.errors import InvalidArgument
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import read_object, read_string
+from tasks_app.wire.json_fields import Fields, read_object, read_string
 from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object
 from tasks_app.wire.strict_json import JsonNode
 
@@ -80,15 +82,26 @@ class PlansSet(Endpoint):
             "A paused plan stays paused, and an unchanged schedule keeps its fire times. Refused for a plan that is "
             "declared in code. This request is idempotent."
         ),
-        body="PlanRequest",
+        body="PlanSetRequest",
         responses={200: Returns(_PLAN, "The definition is active.")},
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
-        plan = editing.set_by_name(self.principal, name, definition, actor=self.actor)
+        plan = editing.set_by_name(self.principal, name, definition, actor=self.actor, own_options=_own_options(fields))
         return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan.plan_id))})
+
+
+def _own_options(fields: Fields) -> set[str] | None:
+    nodes = fields.elements("own_options", at_most=len(refreshing.OPTIONS))
+    if nodes is None:
+        return None
+    for node in nodes:
+        if read_string(node) not in refreshing.OPTIONS:
+            reason = f"must be one of {', '.join(refreshing.OPTIONS)}"
+            raise InvalidArgument.field(node.path, reason, allowed=list(refreshing.OPTIONS))
+    return set(map(read_string, nodes))
 
 
 class PlansDelete(Endpoint):
@@ -118,7 +131,8 @@ class PlansSync(Endpoint):
         summary="Sync the plans that a program declares in code",
         description=(
             "Creates, updates and removes the plans of `source` in one transaction, so that they equal `plans`. "
-            "Only `tasks` changes other plans. A paused plan stays paused. Nothing changes while another worker "
+            "Only `tasks` and `refreshes` change other plans. A paused plan stays paused. "
+            "Nothing changes while another worker "
             "declares a set that Orbit first saw later than this one. A worker counts for "
             f"{sources.WORKER_TIMEOUT_SECONDS} seconds after its last request, so repeat the request while it runs."
         ),
@@ -143,9 +157,28 @@ class PlansSync(Endpoint):
             synced = syncing.withdraw(self.principal, worker_id)
         else:
             synced = syncing.sync(
-                self.principal, source, worker_id, declared, aliases=aliases, tasks=tasks, actor=self.actor
+                self.principal,
+                source,
+                worker_id,
+                declared,
+                aliases=aliases,
+                tasks=tasks,
+                options_digest=fields.string("options_digest"),
+                refreshes=[_refresh(node) for node in fields.elements("refreshes", at_most=refreshing.PLANS_MAX) or ()],
+                actor=self.actor,
             )
-        return self.respond({"sync": asdict(synced)})
+        document = asdict(synced)
+        outdated = document.pop("to_refresh")
+        if outdated:
+            document["to_refresh"] = [{**plan._asdict(), "task": RawJson(plan.task)} for plan in outdated]
+        return self.respond({"sync": document})
+
+
+def _refresh(node: JsonNode) -> refreshing.Refresh:
+    fields = read_object(node, required=("plan_id", "version"), optional=("options",))
+    options = fields.object("options", optional=refreshing.OPTIONS)
+    texts = None if options is None else {name: options.required_node(name).raw for name in sorted(options.names())}
+    return refreshing.Refresh(fields.required_identity("plan_id"), fields.required_integer("version"), texts)
 
 
 def _declared_task(node: JsonNode) -> DeclaredTask:

@@ -4,7 +4,8 @@ As with submissions, `read_definition` checks the structure (fields and JSON typ
 values.
 """
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -84,6 +85,25 @@ def read_definition(node: JsonNode) -> PlanDefinition:
 def stored_definition(raw: str) -> PlanDefinition:
     """A definition from the database; its values were checked before it was stored."""
     return read_definition(parse_document(raw))
+
+
+def task_members(definition: PlanDefinition) -> dict[str, str]:
+    """Returns the JSON text of each member of the definition's task."""
+    return {name: node.raw for name, node in parse_document(definition.raw).members()["task"].members().items()}
+
+
+def with_task_members(definition: PlanDefinition, changes: Mapping[str, str | None]) -> PlanDefinition:
+    """Returns the definition with other members in its task. A new value is JSON text, and None removes the member.
+
+    The other members keep their text, so that the numbers in a payload keep every digit. Raises InvalidArgument.
+    """
+    members = {name: node.raw for name, node in parse_document(definition.raw).members().items()}
+    members["task"] = _object_text({**task_members(definition), **changes})
+    return stored_definition(_object_text(members))
+
+
+def _object_text(members: Mapping[str, str | None]) -> str:
+    return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items() if raw is not None) + "}"
 
 
 def check_definition(definition: PlanDefinition, policy: Policy) -> None:

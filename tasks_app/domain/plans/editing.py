@@ -7,6 +7,9 @@ Only a plan that was set at run time can be edited. If a program declares the pl
 Before an edit, the fire times that are already due submit their tasks, so that they still use the old definition.
 """
 
+import json
+from collections.abc import Collection
+
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans import firing, plans, task_history
@@ -44,11 +47,21 @@ def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revi
     return run_transaction(run)
 
 
-def set_by_name(principal: Principal, name: str, definition: PlanDefinition, *, actor: Actor) -> Plan:
+def set_by_name(
+    principal: Principal,
+    name: str,
+    definition: PlanDefinition,
+    *,
+    actor: Actor,
+    own_options: Collection[str] | None = None,
+) -> Plan:
     """Creates the plan, or replaces its definition and keeps its pause. Idempotent.
+
+    `own_options` names the members of its task that do not follow the code (see `refreshing.py`).
 
     Raises what `plans.create` raises, except AlreadyExists, and FailedPrecondition for a plan that is declared in code.
     """
+    own_text = None if own_options is None else json.dumps(sorted(own_options))
 
     def run(tx: Tx) -> Plan:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -56,13 +69,13 @@ def set_by_name(principal: Principal, name: str, definition: PlanDefinition, *, 
         max_plans = plans.lock_max_plans(caller.namespace_id)
         plans.require_queue(caller, definition)
         if (plan_id := id_of(caller, name)) is None:
-            return plans.insert(tx, caller, actor, name, definition, max_plans=max_plans)
+            return plans.insert(tx, caller, actor, name, definition, max_plans=max_plans, own_options=own_text)
         plan, before = plans.find(caller, plan_id, lock=True)
         if plan.source is not None and not plan.removed:
             raise FailedPrecondition(_DECLARED)
         if plan.removed and not plan.paused:  # The plan will run again, so it counts against the limit.
             plans.require_below_plan_limit(caller.namespace_id, max_plans)
-        replace_definition(tx, actor, plan, before, definition)
+        replace_definition(tx, actor, plan, before, definition, own_text)
         return plan
 
     if (existing := id_of(principal, name)) is not None:
@@ -97,15 +110,22 @@ def _fire_due(principal: Principal, plan_id: str) -> None:
 
 
 def replace_definition(
-    tx: Tx, actor: Actor, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition
+    tx: Tx,
+    actor: Actor,
+    plan: Plan,
+    before: PlanDefinition | None,
+    definition: PlanDefinition,
+    own_options: str | None = None,
 ) -> None:
     """Activates the definition on a locked plan, unless it is active already.
 
     `before` is the active definition, or None if it cannot be parsed. A plan that its source has removed starts
     again, and no longer belongs to that source.
     """
-    if plan.removed or before is None or before.raw != definition.raw:
+    has_other_own_options = own_options is not None and own_options != plan.own_options
+    if plan.removed or before is None or before.raw != definition.raw or has_other_own_options:
         # `switch_definition` stores the version and returns the plan's new columns. `write` saves and audits them.
-        changes = plans.switch_definition(tx, plan, before, definition) | {"source": None, "removed": False}
+        changes = plans.switch_definition(tx, plan, before, definition, own_options=own_options)
+        changes |= {"source": None, "removed": False}
         data = {"version": changes["active_version"], "previous_version": plan.active_version}
         plans.write(tx, actor, "plan.edit", plan, changes, data=data)

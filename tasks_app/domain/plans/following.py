@@ -22,13 +22,12 @@ from django.db.models import F
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans import editing, plans
-from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
+from tasks_app.domain.plans.definitions import PlanDefinition, with_task_members
 from tasks_app.domain.plans.task_history import DeclaredTask, History
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import NAME_LENGTH_MAX
 from tasks_app.models import Plan
-from tasks_app.wire.strict_json import parse_document
 
 MOVES_MAX: Final = 250  # in one sync, which holds the namespace's lock; the next sync continues
 
@@ -115,11 +114,11 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
         # The definition that was set last wins. This plan is the newer one if old code has set it again during the
         # deploy. A removed namesake is no longer in use, and always loses.
         if namesake.removed or plan.updated_at > namesake.updated_at:
-            editing.replace_definition(tx, actor, namesake, namesake_definition, definition)
+            editing.replace_definition(tx, actor, namesake, namesake_definition, definition, plan.own_options)
         plans.mark_deleted(tx, actor, plan, reason=f"replaced by {name}")
         return name
     # `switch_definition` stores the version and returns the plan's new columns. `write` saves and audits them.
-    changes = plans.switch_definition(tx, plan, before, definition)
+    changes = plans.switch_definition(tx, plan, before, definition, own_options=plan.own_options)
     if namesake is None and len(name) <= NAME_LENGTH_MAX:
         changes["name"] = name
     data = {"version": changes["active_version"], "previous_name": plan.name}
@@ -143,15 +142,5 @@ def _replaceable_definition(caller: Principal, plan: Plan, definition: PlanDefin
 
 def _redirected(definition: PlanDefinition, handler: str, queue_id: str) -> PlanDefinition:
     """Returns the definition with another handler and queue."""
-    task = parse_document(definition.raw).members()["task"].raw
-    task = _with_members(task, handler=json.dumps(handler, ensure_ascii=False), queue_id=json.dumps(queue_id))
-    return stored_definition(_with_members(definition.raw, task=task))
-
-
-def _with_members(text: str, **changes: str) -> str:
-    """Replaces members of a JSON object. The new values are JSON text too.
-
-    The other members keep their text, so that the numbers in a payload keep every digit.
-    """
-    members = {name: node.raw for name, node in parse_document(text).members().items()} | changes
-    return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"
+    members = {"handler": json.dumps(handler, ensure_ascii=False), "queue_id": json.dumps(queue_id)}
+    return with_task_members(definition, members)

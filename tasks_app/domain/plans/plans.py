@@ -102,6 +102,7 @@ def insert(
     source: str | None = None,
     paused: bool = False,
     note: str | None = None,
+    own_options: str | None = None,
 ) -> Plan:
     """Inserts a plan with a valid definition and a free name. The namespace must be locked."""
     if not paused:
@@ -115,6 +116,7 @@ def insert(
         activated_at=to_datetime(tx.now_us),
         paused=paused,
         note=note,
+        own_options=own_options,
         next_fire_at=None if paused else next_fire_at(definition, tx.now_us, tx.now_us),
         created_by=caller.credential_id or None,
         created_at=to_datetime(tx.now_us),
@@ -170,6 +172,8 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
             is_stopped = plan.paused or plan.removed
             changes = {
                 "active_version": version,
+                "own_options": None,
+                "refreshed_by": None,
                 "activated_at": to_datetime(tx.now_us),
                 "next_fire_at": None if is_stopped else next_fire_at(definition, tx.now_us, tx.now_us),
             }
@@ -179,13 +183,16 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
     return run_transaction(run)
 
 
-def switch_definition(tx: Tx, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition) -> dict[str, Any]:
+def switch_definition(
+    tx: Tx, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition, *, own_options: str | None = None
+) -> dict[str, Any]:
     """Stores the definition as a version of a locked plan, and returns the changes that activate it, for `write`.
 
     `before` is the active definition, or None if it cannot be parsed. If the plan has had the new definition earlier,
-    that version is reused. If the schedule stays the same, the plan keeps its fire times.
+    that version is reused. If the schedule stays the same, the plan keeps its fire times. `own_options` is the new
+    value of that column (see `refreshing.py`).
     """
-    changes: dict[str, Any] = {}
+    changes: dict[str, Any] = {"own_options": own_options, "refreshed_by": None}
     version = plan.version_set.filter(definition=definition.raw).values_list("version", flat=True).first()
     if version is None:
         version = changes["versions"] = next_version(plan)

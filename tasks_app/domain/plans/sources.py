@@ -39,6 +39,13 @@ def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str)
     return not running.filter(plan_set_id__gt=plan_set.pk).exists()  # A set that was first seen later has a higher ID.
 
 
+def is_newest_worker(tx: Tx, namespace_id: str, source: str, worker_id: str) -> bool:
+    """Returns whether the worker is the last one that has started among those that run with the set in effect."""
+    workers = PlanSetWorker.objects.filter(namespace_id=namespace_id, plan_set__source=source)
+    running = workers.filter(expires_at__gt=to_datetime(tx.now_us))
+    return running.order_by("-plan_set_id", "-pk").values_list("worker_id", flat=True).first() == worker_id
+
+
 def withdraw(tx: Tx, namespace_id: str, worker_id: str) -> None:
     """Records that the worker is stopping. Its plans remain until another worker declares a different set."""
     end = to_datetime(tx.now_us + STOP_GRACE_SECONDS * US_PER_SECOND)

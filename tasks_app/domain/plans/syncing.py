@@ -9,6 +9,7 @@ that its code declares, and `sync` handles that request:
    keeps its row.
 4. It deals with renames. The code lists the former names of a plan or task as its *aliases* (`renames.py`,
    `following.py`).
+5. It updates the options of the plans that were set at run time (`refreshing.py`).
 """
 
 import hashlib
@@ -21,7 +22,7 @@ from django.db.models import F
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.plans import firing, following, plans, renames, sources, task_history
+from tasks_app.domain.plans import firing, following, plans, refreshing, renames, sources, task_history
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
 from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.domain.tenants.applications import require_name
@@ -37,7 +38,7 @@ ALIASES_MAX: Final = 10_000  # in one set
 
 @dataclass(slots=True)
 class Synced:
-    """What a sync did. The lists hold plan names.
+    """What a sync did. The lists hold plan names, except for the plans whose options the worker must compute.
 
     `in_effect` says whether the worker's set was applied. `conflicts` are the declared plans that were left out,
     because another source or a plan that was set at run time has the name.
@@ -48,6 +49,7 @@ class Synced:
     updated: list[str] = field(default_factory=list)
     removed: list[str] = field(default_factory=list)
     conflicts: list[str] = field(default_factory=list)
+    to_refresh: list[refreshing.Outdated] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +79,12 @@ def sync(
     aliases: renames.Aliases,
     actor: Actor,
     tasks: Sequence[DeclaredTask] = (),
+    options_digest: str | None = None,
+    refreshes: Sequence[refreshing.Refresh] = (),
 ) -> Synced:
     """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
+
+    `options_digest` stands for the options of the `tasks`. Only a worker that sends it gets plans to refresh.
 
     Raises what `plans.create` raises, except AlreadyExists, and then changes nothing.
     """
@@ -89,7 +95,7 @@ def sync(
         definitions = _checked(caller, declared)
         _check_aliases(definitions, aliases)
         _check_tasks(tasks)
-        digest = _digest(definitions, tasks)
+        digest = _digest(definitions, tasks, options_digest)
         max_plans = plans.lock_max_plans(caller.namespace_id)
         # Many plans can share a queue, and the access to each queue needs only one check.
         one_per_queue = {definition.task.queue_id: definition for definition in definitions.values()}
@@ -105,6 +111,11 @@ def sync(
             # Plans that were created at run time follow their task if the code has renamed it or changed its queue.
             history = task_history.record(caller.namespace_id, source, digest, tasks)
             synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
+        if options_digest is not None and sources.is_newest_worker(tx, caller.namespace_id, source, worker_id):
+            changed_names, last_name = refreshing.refresh(tx, caller, actor, worker_id, refreshes)
+            synced.updated += changed_names
+            handlers = {task.handler for task in tasks}
+            synced.to_refresh = refreshing.to_refresh(caller, worker_id, handlers, after=last_name)
         return synced
 
     try:
@@ -163,10 +174,13 @@ def _check_tasks(tasks: Sequence[DeclaredTask]) -> None:
             require_name(f"tasks[{index}].aliases[{position}]", alias)
 
 
-def _digest(definitions: Mapping[str, PlanDefinition], tasks: Sequence[DeclaredTask]) -> str:
+def _digest(
+    definitions: Mapping[str, PlanDefinition], tasks: Sequence[DeclaredTask], options_digest: str | None
+) -> str:
     """Returns the hash that identifies a set, so that workers with the same code are recognized."""
     texts = sorted((name, definition.raw) for name, definition in definitions.items())
-    return hashlib.sha256(json.dumps([*texts, *sorted(tasks)]).encode()).hexdigest()
+    options = [] if options_digest is None else [options_digest]
+    return hashlib.sha256(json.dumps([*texts, *sorted(tasks), *options]).encode()).hexdigest()
 
 
 def _apply(

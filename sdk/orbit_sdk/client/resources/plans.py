@@ -35,6 +35,8 @@ class PlanMethods(BlockingBase):
         stopping: bool = False,
         aliases: Mapping[str, Sequence[str]] | None = None,
         tasks: Sequence[Mapping[str, Any]] = (),
+        options_digest: str | None = None,
+        refreshes: Sequence[Mapping[str, Any]] = (),
     ) -> PlanSync:
         """Make the plans of `source` equal to `plans`, which maps names to definitions. Workers call this for you.
 
@@ -42,6 +44,7 @@ class PlanMethods(BlockingBase):
         reports that the process is stopping.
         `aliases` maps a plan's name to its former names, whose pause it takes over.
         `tasks` has the `handler`, `queue` and `aliases` of each task, which the plans of `set_schedule` follow.
+        With `options_digest`, the result lists such plans in `to_refresh`, and `refreshes` gives them their options.
         """
         items: list[dict[str, Any]] = [{"name": name, "definition": definition} for name, definition in plans.items()]
         for item in items:
@@ -50,6 +53,7 @@ class PlanMethods(BlockingBase):
         document = {"source": source, "worker_id": worker_id, "plans": items, "stopping": stopping}
         if tasks:
             document["tasks"] = list(tasks)
+        document |= without_none({"options_digest": options_digest, "refreshes": list(refreshes) or None})
         return self.call(post("/v1/plans:sync", document, one(PlanSync, "sync")))
 
     def list_plans(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Plan]:

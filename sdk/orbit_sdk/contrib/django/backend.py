@@ -230,7 +230,11 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
                 object.__setattr__(scheduled, "schedule", (schedule,))
                 plan = self.plan_of(scheduled, schedule, self.known_policy())
                 plan = replace(plan, task=scope.submission(plan.task))
-            change = schedule_change(task.module_path, options_of(task, self), name, plan)
+            options = options_of(task, self)
+            overridden = submissions.definition_of(task, options).overridden
+            if getattr(task, "_added_tags", ()):
+                overridden = [*overridden, "tags"]
+            change = schedule_change(task.module_path, options, name, plan, overridden)
         if self.uses_outbox:
             from orbit_sdk.contrib.django.outbox import schedule_changes
 

@@ -24,7 +24,7 @@ ACTION = "SCHEDULE"
 CLAIM_SECONDS = 60.0
 WAIT_SECONDS = 1.0  # between two checks of a change that is behind another one
 # The known members of a change's payload. "latest" is only a mark for `too_old.py`, and the others are in `Change`.
-_MEMBERS = {"latest", "deleted", "times", "request"}
+_MEMBERS = {"latest", "deleted", "times", "request", "own_options"}
 
 
 class Change(NamedTuple):
@@ -38,6 +38,7 @@ class Change(NamedTuple):
     deleted: list[str]
     times: dict[str, Any]  # when the schedule fires: an interval, or a cron expression and a time zone
     request: str | None  # the task to submit at those times, as JSON
+    own_options: list[str] | None  # the members of `request` that do not follow the task's code, if they are known
 
 
 def claim_due(database: Database, destination: str) -> Iterator[Change]:
@@ -61,7 +62,8 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
             if unknown:
                 _log.warning("The schedule %s waits for a newer relay: %s is not a known field", name, min(unknown))
                 continue
-            yield Change(change_id, name, members["deleted"], members["times"], members["request"])
+            own_options = members.get("own_options")
+            yield Change(change_id, name, members["deleted"], members["times"], members["request"], own_options)
 
 
 def _has_earlier_change(database: Database, destination: str, reference: str, change_id: int) -> bool:

@@ -17,6 +17,7 @@ from typing import Final
 from tasks_app import limits
 from tasks_app.api.description.schema_components.common import COUNT, OBJECT, POSITIVE, REASON
 from tasks_app.api.description.schema_components.tasks import TASK_REQUEST, TASK_REQUIRED
+from tasks_app.domain.plans import refreshing
 from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
@@ -73,6 +74,16 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         task=request_object(TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
+    "PlanSetRequest": request_object(
+        ["name", "definition"],
+        name=ref("Name"),
+        definition=ref("PlanDefinition"),
+        own_options=described(
+            array_of({"type": "string", "enum": list(refreshing.OPTIONS)}),
+            "For a plan named `HANDLER:…`, the members of its task that do not follow the task's code. By default, "
+            "they are those that differ from the code when a worker first sees the definition.",
+        ),
+    ),
     # This deletes a plan by name. A plan called `HANDLER:…` gets a new name when its task is renamed.
     "PlanName": request_object(
         ["name"],
@@ -101,9 +112,31 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "maxItems": TASKS_MAX,
             "description": "Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.",
         },
+        options_digest=described(
+            STRING, "Changes with the options of `tasks`. The newest worker that sends it gets `to_refresh`."
+        ),
+        refreshes={
+            **array_of(ref("PlanRefresh")),
+            "maxItems": refreshing.PLANS_MAX,
+            "description": "The answers to the last response's `to_refresh`.",
+        },
         stopping=described(BOOLEAN, "True in the last request of a worker. Such a request changes no plan."),
     ),
+    "PlanRefresh": request_object(
+        ["plan_id", "version"],
+        plan_id=ref("Id"),
+        version=POSITIVE,
+        options=described(
+            request_object(**{name: _PLAN_TASK[name] for name in refreshing.OPTIONS}),
+            "What the task's code sets for the plan's payload. If it is omitted, the plan stays as it is.",
+        ),
+    ),
     "PlanSync": response_object(
+        ["to_refresh"],
+        to_refresh=described(
+            array_of(response_object(plan_id=ref("Id"), name=ref("Name"), version=POSITIVE, task=OBJECT)),
+            "Plans of `tasks` that were set at run time. Send their options in the next request's `refreshes`.",
+        ),
         in_effect=described(BOOLEAN, "False if a running worker declares a newer set, or if this one is stopping."),
         created=array_of(ref("Name")),
         updated=array_of(ref("Name")),

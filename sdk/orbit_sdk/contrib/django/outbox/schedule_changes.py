@@ -28,7 +28,10 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
     request = None if change.task is None else entries.encode_request(change.task)
     # The command concerns no task, so its reference is a digest that groups the changes of one schedule.
     reference = entries.digest_of(f"schedule\0{name}")[:32]
-    payload = json.dumps({"deleted": change.deleted, "times": change.times, "request": request})
+    members: dict[str, object] = {"deleted": change.deleted, "times": change.times, "request": request}
+    if change.own_options is not None:
+        members["own_options"] = change.own_options
+    payload = json.dumps(members)
     if change.task is not None and (change.task.tags or change.task.sequence_key):
         # The mark, LATEST_CHANGE, is the start of a JSON object with the extra member `"latest": true`.
         payload = LATEST_CHANGE + payload.removeprefix("{")

@@ -5,28 +5,38 @@ becomes a `TaskPlan`: *plan* is the server's word for a schedule. `policy` is th
 priorities, AGED or STRICT.
 """
 
+from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from typing import Any
 
 from django.conf import settings
 
 from orbit_sdk.app.schedules import app_schedules, declared_tasks
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contrib.django.defining import tenants
+from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.contrib.django.defining.payloads import EXPECTED, VERSION, Call, read_payload
 from orbit_sdk.contrib.django.defining.submissions import submission_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.schedules import DeclaredTask, ScheduleSync, TaskPlan, task_name_in_errors
+from orbit_sdk.tasks.schedule_refresh import DeclaredTask
+from orbit_sdk.tasks.schedules import ScheduleSync, TaskPlan, task_name_in_errors
 
 
 def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:
     """Return the job that keeps Orbit's schedules the same as those in the project's code. Raises ConfigError."""
     find = partial(find_schedules, project, client.credentials.policy)
-    return ScheduleSync(client.credentials, _source(project), find, _tasks(project))
+    return ScheduleSync(client.credentials, _source(project), find, _tasks(project, client.credentials.policy))
 
 
 def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
@@ -49,15 +59,28 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPla
     return schedules
 
 
-def _tasks(project: ProjectTasks) -> list[DeclaredTask]:
-    """Return the name, the queue and the aliases of each task, whether or not it has a schedule."""
-    tasks = [
-        DeclaredTask(path, task.queue_name, options_of(task, project.backend).aliases or ())
-        for path, task in project.tasks.items()
-    ]
+def _tasks(project: ProjectTasks, policy: Policy | None) -> list[DeclaredTask]:
+    """Return every task, whether or not it has a schedule."""
+    tasks = []
+    for path, task in project.tasks.items():
+        options, run_of = options_of(task, project.backend), partial(_run_of, project, task, policy)
+        tasks.append(DeclaredTask(path, VERSION, task.queue_name, task.priority, options, run_of))
     if project.backend.alias == next(iter(orbit_backends())):
         tasks += [task for app in project.apps for task in declared_tasks(app)]
     return tasks
+
+
+def _run_of(project: ProjectTasks, task: DjangoTask, policy: Policy | None, stored: Mapping[str, Any]) -> SubmitTask:
+    """Build the submission for the arguments and the tenant of a plan's stored task. Raises ConfigError."""
+    call = read_payload(stored["payload"])
+    if call is None:
+        raise ConfigError(EXPECTED)
+    args, kwargs = types_of(task).arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
+    policy = policy or project.backend.known_policy()
+    tenant = tenants.tenant_in(stored.get("tags", ()))
+    with nullcontext() if tenant is None else tenants.defaulting_to(tenant):
+        submission = submission_of(task, Call(args, kwargs, task.priority), policy, options_of(task, project.backend))
+        return tenants.current_scope(project.backend.options).submission(submission)
 
 
 def _source(project: ProjectTasks) -> str:

@@ -108,7 +108,7 @@ class CommandRelay(RoundDelivery[Task]):
             release_pooled_connections()
             try:
                 task = None if change.request is None else decode_request(change.request)
-                ScheduleChange(change.name, change.deleted, change.times, task).send(self._client)
+                ScheduleChange(change.name, change.deleted, change.times, task, change.own_options).send(self._client)
             except PERMANENT as error:
                 # A missing permission is not recorded as an outage here, which would delay the relay's other work.
                 if isinstance(error, PermissionDenied) or self.needs_upgrade(error):

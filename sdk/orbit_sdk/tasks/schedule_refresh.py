@@ -1,0 +1,74 @@
+"""Computes the options that the schedules of `set_schedule` have in the current code.
+
+Orbit stores such a schedule with its task's options. After a deploy, it hands the schedules to the newest worker, which
+builds each one's submission again from the stored arguments. Orbit then keeps only the options that the call has
+chosen with `using()`, its *own* options.
+"""
+
+import hashlib
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from orbit_sdk.models.plans import OutdatedPlan
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.databases.django_connections import fresh_connections
+
+_log = logging.getLogger("orbit_sdk.schedules")
+# The member of a submission that each option sets.
+MEMBER_BY_OPTION = {
+    "retry": "retry",
+    "timeout": "attempt_timeout_ms",
+    "expires_in": "expires_in_ms",
+    "unique": "unique_key",
+    **{name: name for name in ("priority", "resource_key", "fairness_key", "tags")},
+    **{name: name for name in ("sequence_key", "sequence_on_failure")},
+}
+
+
+class DeclaredTask(NamedTuple):
+    """A task as the current code has it. Orbit updates the plans that `set_schedule` has made to match it."""
+
+    handler: str
+    version: str
+    queue: str
+    priority: int | None
+    options: TaskOptions
+    run_of: Callable[[Mapping[str, Any]], SubmitTask]  # builds a run's submission from the stored one
+
+
+def options_digest(tasks: Iterable[DeclaredTask]) -> str:
+    """Return a hash of the tasks' options, by which Orbit tells the workers of two deploys apart."""
+    descriptions = []
+    for task in tasks:
+        values = vars(task.options) | {"priority": task.priority, "retry": task.options.retry_policy}
+        descriptions.append((task.handler, task.version, [_described(values[name]) for name in MEMBER_BY_OPTION]))
+    return hashlib.sha256(repr(sorted(descriptions)).encode()).hexdigest()
+
+
+def _described(value: object) -> str:
+    """Describe an option in the same way in every process. A function's `repr` has its address."""
+    if isinstance(value, tuple):
+        return repr(sorted(map(_described, value)))
+    return "function" if callable(value) else repr(value)
+
+
+def refreshes(plans: Sequence[OutdatedPlan], tasks: Iterable[DeclaredTask]) -> list[dict[str, Any]]:
+    """Return each plan's current options, as the next sync sends them. A plan whose options fail gets none."""
+    task_by_name = {(task.handler, task.version): task for task in tasks}
+    documents = []
+    with fresh_connections():  # A key function may make queries.
+        for plan in plans:
+            document: dict[str, Any] = {"plan_id": plan.plan_id, "version": plan.version}
+            documents.append(document)
+            task = task_by_name.get((plan.task["handler"], plan.task["handler_version"]))
+            if task is None:  # Other workers run that version.
+                continue
+            try:
+                members = task.run_of(plan.task).members()
+            except Exception as error:  # A task's key function can raise anything.
+                _log.error("The schedule %s keeps its options: %s: %s", plan.name, type(error).__name__, error)
+                continue
+            document["options"] = {name: members[name] for name in MEMBER_BY_OPTION.values() if name in members}
+    return documents

@@ -141,6 +141,8 @@ class Task(models.Model):
         max_length=128, null=True, db_comment="tasks with the same key get one share of the queue's slots"
     )
     superseded_by = IdField(null=True, db_comment="the later task that replaced this debounced one")
+    is_debounced = models.BooleanField(null=True, db_comment="true if it was submitted with debounce, otherwise NULL")
+    follows_id = IdField(null=True, db_comment="the started task with its debounce key that must end before it starts")
     origin = AsciiField(max_length=64, null=True, db_comment="identifies the work across replays and restores")
     unique_key = ExactTextField(
         max_length=128, null=True, db_comment="submissions with this key join the unfinished task"

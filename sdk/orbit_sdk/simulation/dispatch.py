@@ -14,6 +14,7 @@ from typing import Any
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.simulation.fairness import Key
 from orbit_sdk.simulation.sequences import halts, heads
+from orbit_sdk.simulation.shared_keys import waits_for_other_run
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow
 from orbit_sdk.states import Policy, TaskState
 
@@ -25,7 +26,7 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
     store.run_maintenance()
     ready: dict[str, list[TaskRow]] = defaultdict(list)
     for task in store.tasks.values():
-        if task.state is TaskState.READY:
+        if task.state is TaskState.READY and not waits_for_other_run(store.tasks.values(), task):
             ready[task.queue_id].append(task)
     candidates = []
     for queue in store.queues.values():

@@ -22,8 +22,9 @@ from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.shared.call_digests import different_options
 from orbit_sdk.shared.gathers import unrecorded_parts
+from orbit_sdk.simulation import shared_keys
 from orbit_sdk.simulation.erasure import erase_unneeded
-from orbit_sdk.simulation.new_tasks import debounce_group_of, new_task, resubmission_of, unique_scope_of
+from orbit_sdk.simulation.new_tasks import new_task, resubmission_of
 from orbit_sdk.simulation.rows import QueueRow as QueueRow
 from orbit_sdk.simulation.rows import TaskRow as TaskRow
 from orbit_sdk.simulation.rows import as_json as as_json
@@ -224,7 +225,7 @@ class Store:
 
     def _insert(self, task: TaskRow, place: int) -> None:
         """Store a new task. It is SCHEDULED if it must wait for its unique key or its sequence."""
-        if self._follows_stopping_task(task):
+        if shared_keys.follows_stopping_task(self.tasks.values(), task):
             task.state = TaskState.SCHEDULED
         if task.sequence_key is not None and not task.is_placeholder:
             task.place = place or len(self.tasks) + 1  # A new task goes last. 0 means "no place".
@@ -242,35 +243,14 @@ class Store:
         self.events[-1]["data"] = {"superseded_by": task.task_id}
 
     def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
-        """Return the unfinished task that has the document's unique key, unless it is being canceled.
-
-        `may_borrow` is for the replay of a failed task that halts its sequence. It ignores the tasks that wait in a
-        sequence. A later task of the halted sequence may have the same key. If the replay were refused as a duplicate,
-        the sequence would stay halted, and that task would never run.
-        """
-        scope = unique_scope_of(document)
-        if scope is None:
-            return None
-        self.run_maintenance()
-        unfinished = (task for task in self.tasks.values() if task.state not in ENDS and not task.cancel_requested)
-        holders = [task for task in unfinished if unique_scope_of(task.document) == scope]
-        return next((task for task in holders if not may_borrow or task.due_at_turn is None), None)
-
-    def _follows_stopping_task(self, task: TaskRow) -> bool:
-        """Whether a canceled task with the same unique key is still running. `task` must not start until it stops."""
-        scope = unique_scope_of(task.document)
-        running = (other for other in self.tasks.values() if other.state is TaskState.RUNNING)
-        stopping = (other for other in running if other.cancel_requested)
-        return scope is not None and any(unique_scope_of(other.document) == scope for other in stopping)
+        if "unique_key" in document:
+            self.run_maintenance()
+        return shared_keys.holder_of_key(self.tasks.values(), document, may_borrow=may_borrow)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
-        """Return the task that a debounced submission replaces: the one of its group that has never started."""
-        if submission["debounce"] is None:
-            return None
-        self.run_maintenance()
-        waiting = (task for task in self.tasks.values() if task.state in _NOT_STARTED and not task.attempts)
-        in_group = (task for task in waiting if debounce_group_of(task.document) == debounce_group_of(submission))
-        return next(in_group, None)
+        if submission["debounce"] is not None:
+            self.run_maintenance()
+        return shared_keys.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
         """Return the parent that a document names. Only its running attempt may submit children."""
@@ -300,8 +280,11 @@ class Store:
         """Change the state. The event has the name of the state unless it is given."""
         if task.state not in ENDS:
             task.is_watched = task.document["handler"] in self.watched_handlers  # for `on_failure`
+        if task.state is TaskState.UNKNOWN and state is not TaskState.CANCELED:
+            task.superseded_by = None
         task.state = state
-        task.is_asked_about = False  # Any inquiry was about the previous state.
+        can_be_reconciled = task.has_reconcile if task.open_step is None else task.step_reconcile is not None
+        task.is_asked_about = state is TaskState.UNKNOWN and can_be_reconciled
         task.revision += 1
         task.updated_at = self.now()
         task.finished_at = (task.finished_at or task.updated_at) if state in ENDS else None
@@ -315,6 +298,7 @@ class Store:
         self.events.append({**as_json(task, Event), **own})
 
     def start(self, task: TaskRow) -> None:
+        shared_keys.pass_unknown_tasks(self.tasks.values(), task)
         self.begin_attempt(task)
         self.move(task, TaskState.RUNNING, "STARTED")
 
@@ -457,7 +441,7 @@ class Store:
                 task.available_at = min(task.available_at, now)
             if task.available_at > now:
                 continue
-            if not task.attempts and self._follows_stopping_task(task):
+            if not task.attempts and shared_keys.follows_stopping_task(self.tasks.values(), task):
                 # It stays SCHEDULED. Its waiting time in the queue counts only from when the other task has stopped.
                 task.available_at = now
             else:
@@ -514,7 +498,7 @@ class Store:
         return task
 
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
-        """Queue an UNKNOWN task again, unless it was canceled or is past its deadline.
+        """Queue an UNKNOWN task again, unless it was canceled or superseded, or is past its deadline.
 
         An operator's decision overrides the deadline. The task gets one more attempt if a step was open, or if it has
         none left.
@@ -522,9 +506,8 @@ class Store:
         now = self.now()
         had_open_step = task.open_step is not None
         task.open_step = task.error = None
-        stopped_state = task.stopped_state(now)
-        stays_stopped = is_automatic or task.cancel_requested
-        if stopped_state is not None and stays_stopped:
+        stopped_state = TaskState.CANCELED if task.superseded_by else task.stopped_state(now)
+        if stopped_state is not None and (is_automatic or stopped_state is TaskState.CANCELED):
             self.move(task, stopped_state, "RECONCILED")
             return
         task.available_at = now

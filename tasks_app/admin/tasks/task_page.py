@@ -82,6 +82,8 @@ class TaskPage(OrbitModelAdmin):
         "tags",
         "sequence_key",
         "sequence_continues",
+        "is_debounced",
+        "follows_id",
     )
     panel_template = "orbit/task.html"
     evidence_template = "orbit/task/evidence.html"

@@ -114,18 +114,23 @@ def ownership() -> Iterator[Finding]:
 
 
 def debounce() -> Iterator[Finding]:
-    """Checks that a replaced task is canceled, never started, and was replaced by a task of its queue and handler."""
+    """Checks that a replaced task is canceled, never started, and was replaced by a task of its queue and handler.
+
+    The exception is an UNKNOWN task that a newer call has passed. It has started, and may still be UNKNOWN.
+    """
     rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.superseded_by,"
-        " CASE WHEN s.queue_id <> t.queue_id OR sh.handler <> h.handler THEN 1 ELSE 0 END"
+        " CASE WHEN s.queue_id <> t.queue_id OR sh.handler <> h.handler THEN 1 ELSE 0 END,"
+        " CASE WHEN s.task_id IS NULL OR s.follows_id = t.task_id THEN 1 ELSE 0 END"
         " FROM orbit_task t LEFT JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
         " LEFT JOIN orbit_task s ON s.task_id = t.superseded_by"
         " LEFT JOIN orbit_handler sh ON sh.handler_ref = s.handler_ref"
         " WHERE t.task_id > %s AND t.task_id <= %s AND t.superseded_by IS NOT NULL"
     )
-    for task_id, state, starts, successor, is_unrelated in rows:
+    for task_id, state, starts, successor, is_unrelated, may_have_passed in rows:
         name, replaced = f"task {task_id}", f"was replaced by {successor}"
-        if state != TaskState.CANCELED or starts:
+        was_passed = may_have_passed and state in (TaskState.UNKNOWN, TaskState.CANCELED)
+        if not was_passed and (state != TaskState.CANCELED or starts):
             yield Finding("debounce", name, f"{replaced}, but is {state} and was started {starts} times")
         if is_unrelated:
             yield Finding("debounce", name, f"{replaced}, which has another queue or handler")

@@ -76,7 +76,12 @@ class OnServer(_Orbit):
 
     def start(self) -> str | None:
         session_id = secrets.token_hex(16)  # One session would not get two tasks that have lost a worker.
-        offers = f.claim(self._tenant, handlers=(PLAIN, RECONCILING), supports_steps=True, session_id=session_id).offers
+        for _ in range(2):  # The first claim may only lend a task its unique key.
+            f.execute("UPDATE orbit_task SET visible_at = 1 WHERE visible_at IS NOT NULL")  # In memory, none is hidden.
+            sweep_due()
+            claim = f.claim(self._tenant, handlers=(PLAIN, RECONCILING), supports_steps=True, session_id=session_id)
+            if offers := claim.offers:
+                break
         if not offers:
             return None
         (offer,) = offers

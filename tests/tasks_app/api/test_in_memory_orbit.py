@@ -86,6 +86,41 @@ def test_an_inquiry_does_not_restart_the_child_of_a_canceled_task(clock: Clock) 
 
 
 @pytest.mark.each_engine
+@pytest.mark.parametrize(
+    ("key", "end"), [({"unique_key": "u"}, "RUNNING"), ({"debounce": Debounce("d", 1)}, "CANCELED")]
+)
+def test_a_call_after_an_unknown_task_runs_first(clock: Clock, key: dict[str, Any], end: str) -> None:
+    both, old, new = Both(clock, "AGED"), Number(0), Number(1)
+    both.do("submit_task", "old", SubmitTask(QUEUE, PLAIN, {}, **key))
+    both.advance(1)
+    both.do("start")
+    both.do("lose", old)
+    both.do("submit_task", "new", SubmitTask(QUEUE, PLAIN, {}, **key))
+    both.advance(1)
+    both.do("start")
+    both.do("reconcile_task", old, both.tasks[old]["revision"], "RETRY", "checked")
+    both.do("start")
+    assert both.tasks[old]["state"] != "RUNNING"
+
+    both.do("finish", new, "SUCCEEDED", result="1")
+    both.advance(30)
+    both.do("start")
+
+    assert [task["state"] for task in both.tasks] == [end, "SUCCEEDED"]
+
+
+@pytest.mark.each_engine
+def test_a_debounced_task_waits_for_the_one_that_runs(clock: Clock) -> None:
+    both = Both(clock, "AGED")
+    for key in ("old", "new"):
+        both.do("submit_task", key, SubmitTask(QUEUE, PLAIN, {}, debounce=Debounce("d", 1)))
+        both.advance(1)
+        both.do("start")
+
+    assert [task["state"] for task in both.tasks] == ["RUNNING", "READY"]
+
+
+@pytest.mark.each_engine
 def test_cancels_and_signals_reach_the_latest_replay(clock: Clock) -> None:
     both, original = Both(clock, "AGED"), Number(0)
     both.do("submit_task", "key", SubmitTask(QUEUE, PLAIN, {}))

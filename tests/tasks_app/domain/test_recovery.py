@@ -237,7 +237,7 @@ def test_calls_that_shared_a_unique_task_share_it_again(tenant, outbox, monkeypa
     recover(outbox(first, later, joined, entry("pending", is_sent=False, unique_key="k")))
     receipts = {row.idempotency_key: row.task_id for row in f.rows_of("orbit_idempotency_record")}
     assert receipts["first"] == receipts["joined"] == first.task_id
-    assert receipts["later"] == receipts["pending"] == later.task_id
+    assert receipts["later"] == later.task_id != receipts["pending"]  # A call never joins an UNKNOWN task.
     assert is_in_doubt(first.task_id) and is_in_doubt(later.task_id)
     assert_sound()
 

@@ -18,12 +18,13 @@ from tasks_app import ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.attempts.starting import Grants, authorized_consumer, move_to_running
+from tasks_app.domain.tasks.claims import earlier_runs
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.crash_isolation import CrashIsolation, can_survive_loss
 from tasks_app.domain.tasks.claims.lookahead import Line
 from tasks_app.domain.tasks.claims.values import ClaimRequest, Offer
 from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.ordering import borrowed_keys, late_attempts
+from tasks_app.domain.tasks.ordering import late_attempts
 from tasks_app.domain.tasks.records.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tenants.credentials import Principal, principal_query
 from tasks_app.instants import US_PER_MS
@@ -146,7 +147,7 @@ def assign_tasks(
 ) -> list[Offer]:
     """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
     permits.lock(locked.unassigned)
-    too_early = _waiting_for_other_runs(ledger.tx, locked.unassigned)
+    too_early = _waiting_for_other_runs(ledger, locked.unassigned)
     assigned: list[Offer] = []
     for offer in locked.unassigned:
         task = offer.task
@@ -176,13 +177,10 @@ def assign_tasks(
     return assigned
 
 
-def _waiting_for_other_runs(tx: Tx, offers: Sequence[Offer]) -> set[str]:
-    """Returns the tasks that must wait for an earlier run, or for a task that has borrowed their unique key."""
-    waiting = late_attempts.waiting_for_earlier_run(tx, [offer.task for offer in offers])
-    # A task in a sequence may have lent its unique key to the replay of an earlier, failed task. It must then wait for
-    # that replay.
-    may_lend_key = [offer.task.task_id for offer in offers if offer.task.unique_key and offer.task.sequence_key]
-    return waiting | borrowed_keys.lenders_that_must_wait(may_lend_key)
+def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]:
+    """Returns the tasks that must wait for an earlier run of their own work, or for another task with their key."""
+    tasks = [offer.task for offer in offers if not offer.task.is_past_deadline(ledger.tx.now_us)]
+    return late_attempts.waiting_for_earlier_run(ledger.tx, tasks) | earlier_runs.must_wait(ledger, tasks)
 
 
 def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> None:

@@ -1,38 +1,61 @@
-"""Lets a replay borrow its unique key from a later task of the same sequence.
+"""Lets a second unfinished task have a unique key, by a *loan*.
 
-A failed task halts its sequence until it is replayed or dismissed. A task that waits behind it may have taken the same
-unique key. Refusing the replay as a duplicate would be a deadlock, because that task waits for the replay.
+The key's row in `UniqueKey` names the newest task with that key. A second row, the loan, names the *borrower*, which is
+one of these:
 
-So the waiting task, the *lender*, keeps the key's row in `UniqueKey`, and a second row, the *loan*, names the replay.
-The lock on the first row protects both. `submission/unique_keys.py` writes loans, and claims check them.
+- An older task that was UNKNOWN or stopping when a call took its key. It may still run, or run again.
+- The replay of a failed task that halts its sequence, if a task behind it has taken the key. Refusing the replay as a
+  duplicate would be a deadlock, because that task waits for the replay.
+
+The lock on the first row protects both. `claims/earlier_runs.py` keeps the two tasks apart.
 """
 
 import hashlib
 import json
 from collections.abc import Collection
+from typing import NamedTuple
 
+from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx
 from tasks_app.models import Task, UniqueKey
 
 
-def lenders_that_must_wait(task_ids: Collection[str]) -> set[str]:
-    """Returns those of the tasks whose unique key another unfinished task has borrowed."""
+class KeyUsers(NamedTuple):
+    """The tasks that a key's row and its loan name. They may have ended."""
+
+    key_id: str
+    newest_id: str | None
+    borrower_id: str | None
+
+
+def users_of_keys(task_ids: Collection[str]) -> dict[str, KeyUsers]:
+    """Returns the users of each task's unique key, without locking them."""
     if not task_ids:
-        return set()
+        return {}
     scopes = with_ids(Task, task_ids).values_list("pk", "queue_id", "handler__handler", "unique_key")
-    loan_ids = {
-        task_id: loan_id(key_id(queue_id, handler, unique_key))
-        for task_id, queue_id, handler, unique_key in scopes
-        if unique_key is not None
-    }
-    # `borrowers` maps the ID of each loan that exists to the task that it names.
-    borrowers = dict(with_ids(UniqueKey, loan_ids.values()).values_list("pk", "task_id"))
-    if not borrowers:
-        return set()
-    unfinished = with_ids(Task, borrowers.values()).filter(finished_at=None)
-    active = set(unfinished.values_list("pk", flat=True))
-    # A task that is itself the borrower does not wait.
-    return {task_id for task_id, loan in loan_ids.items() if borrowers.get(loan) in active - {task_id}}
+    key_ids = {task_id: key_id(queue_id, handler, key) for task_id, queue_id, handler, key in scopes}
+    row_ids = [*key_ids.values(), *map(loan_id, key_ids.values())]
+    named = dict(with_ids(UniqueKey, row_ids).values_list("pk", "task_id"))
+    return {task_id: KeyUsers(key, named.get(key), named.get(loan_id(key))) for task_id, key in key_ids.items()}
+
+
+def try_to_borrow(tx: Tx, seen: KeyUsers, task_id: str) -> None:
+    """Lends the key to a locked task, unless another transaction has locked the key or changed its loan.
+
+    Keys precede tasks in the lock order, so this does not wait for the key.
+    """
+    if seen.newest_id is None:  # Retention has deleted the row, and only a row can be locked.
+        tx.execute(*tx.dialect.insert_ignore(insert_statement("orbit_unique_key", ["key_id"], [[seen.key_id]])))
+    is_locked = bool(with_ids(UniqueKey, [seen.key_id]).select_for_update(skip_locked=True).values_list("pk"))
+    if is_locked and users_of_keys([task_id])[task_id].borrower_id == seen.borrower_id:
+        tx.script(loan_statements(loan_id(seen.key_id), task_id))
+
+
+def loan_statements(loan: str, task_id: str | None) -> list[Query]:
+    """Returns the statements that make a task the borrower of a locked key."""
+    delete = "DELETE FROM orbit_unique_key WHERE key_id = %s", [loan]
+    return [delete, insert_statement("orbit_unique_key", ["key_id", "task_id"], [[loan, task_id]])]
 
 
 def key_id(queue_id: str, handler: str, unique_key: str) -> str:

@@ -22,7 +22,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.instants import US_PER_MS, to_datetime
-from tasks_app.models import Attempt, Handler
+from tasks_app.models import Attempt, Handler, Inquiry
 from tasks_app.rules.attempt_items import AttemptRef
 from tasks_app.shared import celery_calls
 from tasks_app.states import WAITING, AttemptState, RetryMode, TaskState
@@ -142,6 +142,14 @@ def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
     renewed = [attempt for attempt in without_outcome if attempt.runs_until is not None]
     now_us = database_now_us() if renewed else 0  # Without attempts, the time is not used, so its query is saved.
     return {attempt.task_id: attempt.worker_name for attempt in renewed if is_still_reported(attempt, now_us)}
+
+
+def may_still_act(task_ids: Collection[str]) -> set[str]:
+    """Returns those of the tasks whose late attempt is reported as running, or about which an inquiry is due."""
+    if not task_ids:
+        return set()
+    inquiries = with_ids(Inquiry, task_ids).filter(due_at__isnull=False, task__state=TaskState.UNKNOWN)
+    return {*inquiries.values_list("pk", flat=True), *reporting_workers(task_ids)}
 
 
 def is_still_reported(attempt: Attempt, now_us: int) -> bool:

@@ -71,11 +71,13 @@ class TaskRow:
     sequence_key: str | None = None
     sequence_continues: bool | None = None  # whether its sequence continues if it fails
     unique_key: str | None = None
+    is_debounced: bool | None = None
+    follows_id: str | None = None  # the started task with its debounce key that must end before it starts
 
     @property
     def has_exclusive_key(self) -> bool:
         """Whether it has a key that forbids other tasks to run beside it."""
-        return self.resource_ref is not None or self.unique_key is not None
+        return self.resource_ref is not None or self.unique_key is not None or bool(self.is_debounced)
 
     @property
     def excludes_others(self) -> bool:

@@ -53,7 +53,7 @@ from tasks_app.rules.submission_request import (
     time_of_call,
 )
 from tasks_app.shared.tags import decode_tags, tags_of_child
-from tasks_app.states import Policy, TaskState
+from tasks_app.states import Policy, RetryMode, TaskState
 
 
 class QueueRow(NamedTuple):
@@ -175,6 +175,10 @@ def _note_new_task(
     new = NewTask(_with_inherited_token(tx, snapshot, submission), task)
     snapshot.debounce_groups.add(new)
     snapshot.unique_keys.add(submission.request, receipt, ends_at_once=False, may_borrow=submission.resumes_sequence)
+    # Work that may have run before a restore, and is not safe to repeat, becomes UNKNOWN on arrival (`inserts.py`).
+    is_in_doubt = may_have_run(new.submission.fencing_token) and task.retry.mode != RetryMode.SAFE
+    if is_in_doubt and task.state is TaskState.READY:
+        snapshot.unique_keys.note_unknown(task.task_id)
     return new
 
 

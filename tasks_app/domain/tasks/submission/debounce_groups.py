@@ -5,7 +5,8 @@ the one before. It has a row in `orbit_burst`.
 
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task. Nothing else updates a group: it is over as soon as its
-newest task has started or ended. See docs/internals/decisions/debounce.md.
+newest task has started or ended. The tasks of the next group *follow* one that has started, which means that claims
+wait for its end (`claims/earlier_runs.py`). See docs/internals/decisions/debounce.md.
 """
 
 import hashlib
@@ -24,7 +25,7 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.rules.debounce import OpenGroup
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import HintKind
-from tasks_app.states import NOT_STARTED, EventType, TaskState
+from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 
 
 class GroupRow(NamedTuple):
@@ -41,14 +42,19 @@ class DebounceGroups:
     def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
         """`tasks` has the locked rows of the groups' newest tasks, except those that were pruned."""
         self.replaced: dict[str, NewTask] = {}  # id of a replaced task -> the task that replaces it
+        self.follows: dict[str, str | None] = {}  # id of a new task -> the started task that it must wait for
         self._tasks = tasks
+        self._last_started: dict[str, str | None] = {}  # by group
         self._stored: set[str] = set()  # the groups that already have a row
         self._open: dict[str, OpenGroup] = {}  # the groups whose newest task can still be replaced
         self._changed: dict[str, GroupRow] = {}  # the rows that `store` must write
         for group_id, task_id, began_at in locked:
             self._stored.add(group_id)
             task = tasks.get(task_id)
-            if task is not None and task.state in NOT_STARTED and task.attempts == 0:
+            if task is None:
+                continue
+            self._last_started[group_id] = _to_follow_after(task)
+            if task.state in NOT_STARTED and task.attempts == 0:
                 self._open[group_id] = OpenGroup(task_id, began_at, task.available_at)
 
     def open_for(self, request: SubmitRequest) -> OpenGroup | None:
@@ -68,6 +74,7 @@ class DebounceGroups:
         if group is not None:
             self.replaced[group.task_id] = new
             began_at = group.began_at
+        self.follows[new.task.task_id] = self._last_started.get(group_id)
         self._open[group_id] = OpenGroup(new.task.task_id, began_at, new.task.available_at)
         self._changed[group_id] = GroupRow(group_id, new.task.task_id, began_at)
 
@@ -100,6 +107,14 @@ class DebounceGroups:
             actor = submission.actor or credential
             # The audit entry takes the revision before the change, and `move` has already raised it.
             ledger.write_audit(actor, "task.superseded", row, revision=row.revision - 1, data=data)
+
+
+def _to_follow_after(newest: TaskRow) -> str | None:
+    """Returns the ID of the task that the next call with this task's debounce key must wait for, if there is one."""
+    if not newest.attempts and newest.state is not TaskState.UNKNOWN:
+        return newest.follows_id
+    may_still_run = newest.state in UNFINISHED or newest.losses > 0
+    return newest.task_id if may_still_run else None
 
 
 def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[GroupRow]:

@@ -39,7 +39,16 @@ from tasks_app.shared.tags import encode_tags
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
 
 _Row = Sequence[Any]
-_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive", "retry_on_request", "tags", "sequence_key", "sequence_continues")
+_TASK_COLUMNS = (
+    *TASK_INSERT_COLUMNS,
+    "is_sensitive",
+    "retry_on_request",
+    "tags",
+    "sequence_key",
+    "sequence_continues",
+    "is_debounced",
+    "follows_id",
+)
 
 
 class _Rows(NamedTuple):
@@ -91,7 +100,7 @@ def _add_tasks(
     # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
     # precede `_rows_of`.
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
-    rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
+    rows = [_rows_of(tx, snapshot, new, references) for new in new_tasks]
     related = _related_inserts(principal, rows, new_tasks)
     inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *related, *places])
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
@@ -216,7 +225,8 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
         tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
 
 
-def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References, origin: str) -> _Rows:
+def _rows_of(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) -> _Rows:
+    principal = snapshot.principal
     submission, task, _ = new
     now = tx.now_us
     namespace_id = principal.namespace_id
@@ -238,7 +248,7 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
     return _Rows(
         key=submission.key,
         record=(namespace_id, *record),
-        task=_task_row(tx, principal, new, references, origin),
+        task=_task_row(tx, snapshot, new, references),
         event=event,
         audit_entry=audit.entry(
             tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, reason=reason, revision_after=1
@@ -246,7 +256,8 @@ def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References,
     )
 
 
-def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References, origin: str) -> dict[str, Any]:
+def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) -> dict[str, Any]:
+    principal = snapshot.principal
     submission, task, _ = new
     retry = task.retry
     is_on_request = retry.mode == RetryMode.ON_REQUEST
@@ -286,11 +297,13 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "attempt_timeout_ms": task.attempt_timeout_ms,
         "traceparent": submission.traceparent,
         "replayed_from": submission.replayed_from,
-        "origin": origin,
+        "origin": _origin(tx, snapshot, new),
         "plan_id": task.plan_id,
         "parent_task_id": task.parent_task_id,
         "fairness_key": task.fairness_key,
         "unique_key": task.unique_key,
+        "is_debounced": True if submission.request.debounce is not None else None,
+        "follows_id": snapshot.debounce_groups.follows.get(task.task_id),
         "sequence_key": task.sequence_key,
         "sequence_continues": task.sequence_continues,
         "tags": encode_tags(task.tags),

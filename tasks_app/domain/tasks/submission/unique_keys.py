@@ -5,12 +5,10 @@ The tasks need no lock, because a task that has ended never becomes unfinished a
 `UniqueKeys` about each submission, and `store` writes what has changed. If an unfinished task holds the key, the
 submission *joins* that task: it gets the task's receipt, and adds no task.
 
-A task that is being canceled, or is only waiting to be marked as expired, holds no key, because a call that joined it
-would not run. But if such a task is still running (*stopping*), the next task with its key must wait until it ends.
-
-In one case, two tasks hold a key. A failed task halts its sequence, and a task behind it takes the same key. The failed
-task's replay would be refused because of the waiting task, which in turn waits for the replay. So the replay may
-*borrow* the key. A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`).
+A task that is UNKNOWN, is being canceled, or is only waiting to be marked as expired, holds no key, because a call that
+joined it might not run. But if such a task is still running (*stopping*), the next task with its key must wait until it
+ends. Such a task therefore *borrows* the key from the next one. So does the replay of a failed task that halts its
+sequence. A second row, the *loan*, names the borrower (`ordering/borrowed_keys.py`).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -21,7 +19,7 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.ordering import borrowed_keys, sequences
+from tasks_app.domain.tasks.ordering import borrowed_keys, late_attempts, sequences
 from tasks_app.domain.tasks.ordering.borrowed_keys import loan_id
 from tasks_app.domain.tasks.ordering.stopping import with_key_of_stopping_task
 from tasks_app.domain.tasks.records import rows
@@ -32,15 +30,12 @@ from tasks_app.domain.tasks.submission.values import IfHeld, Receipt, Submission
 from tasks_app.errors import FailedPrecondition
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
-from tasks_app.states import UNFINISHED, Policy
+from tasks_app.states import UNFINISHED, Policy, TaskState
 
 MARK_DIGITS: Final = 8
 # The SQL condition that the task `t` is being canceled or has passed its deadline. The parameter is the current time.
 _IS_ENDING: Final = (
     "cancel_requested_at IS NOT NULL OR (state IN ('SCHEDULED', 'READY', 'RESERVED') AND deadline_at <= %s)"
-    # The cancel of an atomic task waits until a worker has looked for its completion record.
-    " OR (state = 'UNKNOWN' AND (SELECT i.ending FROM orbit_inquiry i"
-    " WHERE i.task_id = t.task_id AND i.due_at IS NOT NULL) = 'CANCELED')"
 )
 
 
@@ -53,6 +48,8 @@ class _Task(NamedTuple):
 
     receipt: Receipt  # for the submissions that join it
     holds_key: bool
+    is_interrupted: bool = False  # it is UNKNOWN or stopping
+    may_still_act: bool = False  # it is an interrupted borrower that the next task must wait for
     delays_next: bool = False  # this task, or an earlier one with its key, is still stopping
 
 
@@ -65,7 +62,7 @@ class UniqueKeys:
         self._newest = dict(newest)
         self._tasks = dict(tasks)
         self._taken: set[str] = set()  # the ids of the keys that new tasks have taken
-        self._lent: set[str] = set()  # the ids of the loans that new tasks have got
+        self._lent: set[str] = set()  # the ids of the loans that have changed
 
     @property
     def has_locks(self) -> bool:
@@ -105,19 +102,31 @@ class UniqueKeys:
         if ends_at_once:
             return
         if may_borrow and self._holder(request) is not None:
-            self._newest[loan_id(key_id)] = receipt.task_id
-            self._lent.add(loan_id(key_id))
-        else:
-            self._newest[key_id] = receipt.task_id
-            self._taken.add(key_id)
+            self._lend(key_id, receipt.task_id)
+            return
+        previous = self._tasks.get(self._newest[key_id] or "")
+        borrower = self._tasks.get(self._newest.get(loan_id(key_id)) or "")
+        # Only one task runs at a time. If that may be the borrower, it is not the previous task.
+        if previous is not None and previous.is_interrupted and not (borrower and borrower.may_still_act):
+            self._lend(key_id, previous.receipt.task_id)
+        self._newest[key_id] = receipt.task_id
+        self._taken.add(key_id)
+
+    def note_unknown(self, task_id: str) -> None:
+        """Notes that an admitted task becomes UNKNOWN at once, so that the later submissions do not join it."""
+        if task_id in self._tasks:
+            self._tasks[task_id] = self._tasks[task_id]._replace(holds_key=False, is_interrupted=True)
+
+    def _lend(self, key_id: str, task_id: str) -> None:
+        self._newest[loan_id(key_id)] = task_id
+        self._lent.add(loan_id(key_id))
 
     def store(self, tx: Tx, namespace_id: str, policy: Policy) -> None:
         """Writes the keys that were taken, and the idempotency records and references of the joined submissions."""
         update = "UPDATE orbit_unique_key SET task_id = %s WHERE key_id = %s"
         statements: list[Query] = [(update, [self._newest[key_id], key_id]) for key_id in self._taken]
         for loan in self._lent:
-            statements.append(("DELETE FROM orbit_unique_key WHERE key_id = %s", [loan]))
-            statements.append(insert_statement("orbit_unique_key", ["key_id", "task_id"], [[loan, self._newest[loan]]]))
+            statements += borrowed_keys.loan_statements(loan, self._newest[loan])
         statements += self._inserts_for_joined(tx, namespace_id, policy)
         if statements:
             tx.script(statements)
@@ -181,7 +190,8 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     )
     newest = dict(key_rows)
     task_ids = {*newest.values(), *(submission.recovered_id for submission in submissions)}
-    return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None]))
+    borrower_ids = {newest.get(loan_id(key_id)) for key_id in key_ids}
+    return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None], borrower_ids))
 
 
 def new_task_id(submission: Submission, now_us: int) -> str:
@@ -201,7 +211,7 @@ def mark_of(idempotency_key: str) -> str:
     return reference_of(idempotency_key)[:MARK_DIGITS]
 
 
-def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
+def _read_tasks(tx: Tx, task_ids: Collection[str], borrower_ids: Collection[str | None]) -> dict[str, _Task]:
     """Reads, without locks, whether each task still holds its key, and whether the next task must wait for it."""
     if not task_ids:
         return {}
@@ -210,10 +220,17 @@ def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})",
         [tx.now_us, *sorted(task_ids)],
     )
-    tasks = {
-        task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED and not is_ending)
-        for task_id, queue_id, created_at, state, is_ending in task_rows
-    }
+    unknown = [task_id for task_id, *_, state, _is_ending in task_rows if state == TaskState.UNKNOWN]
+    acting = late_attempts.may_still_act([task_id for task_id in unknown if task_id in borrower_ids])
+    tasks = {}
+    for task_id, queue_id, created_at, state, is_ending in task_rows:
+        is_stopping = state == TaskState.RUNNING and bool(is_ending)
+        tasks[task_id] = _Task(
+            Receipt(task_id, queue_id, created_at, deduplicated=True),
+            holds_key=state in UNFINISHED and state != TaskState.UNKNOWN and not is_ending,
+            is_interrupted=is_stopping or state == TaskState.UNKNOWN,
+            may_still_act=is_stopping or task_id in acting,
+        )
     # The stopping task need not be the newest one. For example, A is still stopping, and B, which waited for A, was
     # canceled too. The key's row names B, but the next task must wait for A.
     given_up = [task_id for task_id, *_, state, is_ending in task_rows if is_ending or state in ("CANCELED", "EXPIRED")]

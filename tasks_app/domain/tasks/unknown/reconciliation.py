@@ -21,7 +21,7 @@ from tasks_app.domain.tasks.records.rows import TaskRow, lock_own, require_revis
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, RevisionConflict
-from tasks_app.models import AuditEntry
+from tasks_app.models import AuditEntry, Task
 from tasks_app.rules.attempt_items import error_json
 from tasks_app.states import Action, EventType, StepState, TaskState
 
@@ -156,8 +156,8 @@ def _outcome_of_rerun(
 ) -> tuple[TaskState, dict[str, Any]]:
     """Continues `_outcome` for RETRY and CONTINUE, and adds to its `changes`.
 
-    The task becomes READY, unless a cancel or its deadline came while the outcome was unknown. An operator's decision
-    overrides the deadline.
+    The task becomes READY, unless a cancel, a newer debounced call or its deadline came while the outcome was unknown.
+    An operator's decision overrides the deadline.
     """
     step_changes = _resolve_open_step(ledger, row, verdict, actor)
     changes |= step_changes
@@ -165,6 +165,8 @@ def _outcome_of_rerun(
     had_open_step = bool(step_changes)
     if row.cancel_requested_at is not None or is_being_canceled(row):
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
+    if row.is_debounced and Task.objects.filter(pk=row.task_id, superseded_by__isnull=False).exists():
+        return TaskState.CANCELED, changes
     if is_automatic and row.is_past_deadline(ledger.tx.now_us):
         return TaskState.EXPIRED, changes
     # After a restore, a task can become UNKNOWN before its turn in a sequence, if it is canceled or expires. It must

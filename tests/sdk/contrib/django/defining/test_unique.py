@@ -120,12 +120,12 @@ def test_a_default_does_not_apply_to_a_debounced_task(settings):
     assert options_of(task(debounce=Debounce("k", 5))(sync)).unique is None
 
 
-def test_a_task_with_an_unknown_outcome_keeps_its_key(orbit, app):
+def test_a_call_does_not_join_a_task_with_an_unknown_outcome(orbit, app):
     unique = app.task(unique=True)(sync)
     first = unique.delay(1)
     orbit.become_unknown(first.id)
 
-    assert unique.delay(1).id == first.id
+    assert unique.delay(1).id != first.id
 
 
 def test_an_expired_task_frees_its_key(orbit, app):

@@ -40,11 +40,11 @@ def failed(tenant: Tenant) -> str:
 
 
 @pytest.mark.parametrize("state", TaskState)
-def test_a_task_holds_its_key_until_it_ends(tenant: Tenant, state: TaskState):
+def test_a_task_holds_its_key_until_it_ends_or_becomes_unknown(tenant: Tenant, state: TaskState):
     first = f.id_of(f.in_state(tenant, state, unique_key="k", resource_key="r"))
     before = f.row(first)
     second = unique(tenant, handler_version="2")
-    assert (second == first) is (state in UNFINISHED)
+    assert (second == first) is (state in UNFINISHED - {TaskState.UNKNOWN})
     assert (unique(tenant), f.row(first)) == (second, before)
 
 

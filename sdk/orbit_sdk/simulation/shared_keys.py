@@ -1,0 +1,69 @@
+"""The rules of the in-memory Orbit for tasks that share a unique key or a debounce key."""
+
+from collections.abc import Collection
+from typing import Any
+
+from orbit_sdk.simulation.new_tasks import debounce_group_of, unique_scope_of
+from orbit_sdk.simulation.rows import TaskRow
+from orbit_sdk.states import TaskState
+
+_WAITING = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
+
+
+def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_borrow: bool) -> TaskRow | None:
+    """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
+
+    `may_borrow` is for the replay of a failed task that halts its sequence. It ignores the tasks that wait in a
+    sequence. A later task of the halted sequence may have the same key. If the replay were refused as a duplicate, the
+    sequence would stay halted, and that task would never run.
+    """
+    active = [task for task in _with_unique_key(tasks, document) if task.state in (*_WAITING, TaskState.RUNNING)]
+    holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
+    return holders[-1] if holders else None
+
+
+def follows_stopping_task(tasks: Collection[TaskRow], task: TaskRow) -> bool:
+    """Whether a canceled task with the same unique key is still running. `task` must not start until it stops."""
+    others = _with_unique_key(tasks, task.document)
+    return any(other.state is TaskState.RUNNING and other.cancel_requested for other in others)
+
+
+def replaced_by(tasks: Collection[TaskRow], submission: dict[str, Any]) -> TaskRow | None:
+    """Return the task that a debounced submission replaces: the one of its group that has never started."""
+    group = _with_debounce_key(tasks, submission)
+    return next((task for task in group if task.state in _WAITING and not task.attempts), None)
+
+
+def waits_for_other_run(tasks: Collection[TaskRow], task: TaskRow) -> bool:
+    """Whether another task with the same key has started, and must end before this one starts."""
+    others = _with_unique_key(tasks, task.document)
+    if not task.attempts:
+        others += _with_debounce_key(tasks, task.document)
+    is_newer = False
+    for other in others:
+        if other is task:
+            is_newer = True
+        elif other.state is TaskState.RUNNING or other.is_asked_about:
+            return True
+        # Of two tasks that have both started, the newer one goes first. A parent may be waiting for its child.
+        elif other.state in _WAITING and other.attempts and other.task_id != task.parent_task_id:
+            if is_newer or not task.attempts:
+                return True
+    return False
+
+
+def pass_unknown_tasks(tasks: Collection[TaskRow], starting: TaskRow) -> None:
+    """Note that a debounced task starts after the UNKNOWN ones with its key, which must then not run again."""
+    for task in _with_debounce_key(tasks, starting.document):
+        if task.state is TaskState.UNKNOWN and task.superseded_by is None and not starting.attempts:
+            task.superseded_by = starting.task_id
+
+
+def _with_unique_key(tasks: Collection[TaskRow], document: dict[str, Any]) -> list[TaskRow]:
+    scope = unique_scope_of(document)
+    return [] if scope is None else [task for task in tasks if unique_scope_of(task.document) == scope]
+
+
+def _with_debounce_key(tasks: Collection[TaskRow], document: dict[str, Any]) -> list[TaskRow]:
+    group = debounce_group_of(document)
+    return [] if group is None else [task for task in tasks if debounce_group_of(task.document) == group]

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk import Context, RetryPolicy, SubmitTask, Task, Worker
+from orbit_sdk import Context, Retry, RetryPolicy, SubmitTask, Task, Worker
 from orbit_sdk.testing import InMemoryOrbit
+from orbit_sdk.worker.handling.context import AttemptState
 from orbit_sdk.worker.workflows import branches
 
 
@@ -124,3 +125,53 @@ def test_a_gather_that_is_not_strict_needs_a_name_in_a_branch() -> None:
 
     assert (task.error.code, invoiced) == ("ConfigError", [])
     assert "name=" in task.error.message
+
+
+def test_branches_that_publish_after_a_step_submit_each_child_once() -> None:
+    async def parent(ctx: Context, payload: Any) -> None:
+        async def branch(number: int, row: str, seconds: float) -> None:
+            await ctx.step(f"load {number}", asyncio.sleep, seconds)
+            await ctx.apublish("invoice", row)
+
+        await asyncio.gather(branch(0, "a", 0.05), branch(1, "b", 0), branch(2, "b", 0))
+        await ctx.apublish("invoice", "a")
+        await ctx.sleep("pause", 30)
+        await asyncio.gather(branch(3, "c", 0), branch(4, "b", 0))
+
+    task, invoiced = run(parent)
+
+    assert (task.error, task.state, "".join(invoiced)) == (None, "SUCCEEDED", "aabbbc")
+
+
+def test_threads_of_a_task_that_is_retried_publish_each_child_once() -> None:
+    def parent(ctx: Context, payload: Any) -> None:
+        AttemptState(ctx).forbid_steps()
+        in_threads(ctx, lambda row: ctx.publish("invoice", row))
+        if ctx.attempt == 1:
+            raise Retry()
+
+    task, invoiced = run(parent)
+
+    assert (task.state, invoiced) == ("SUCCEEDED", ["a", "b"])
+
+
+def test_threads_in_a_recorded_step_do_not_disturb_later_children(impatient: None) -> None:
+    def parent(ctx: Context, payload: Any) -> None:
+        ctx.step("first", in_threads, ctx, lambda row: ctx.publish("invoice", row).task_id)
+        ctx.sleep("pause", 30)
+        in_threads(ctx, lambda row: ctx.publish("invoice", row.upper()))
+        ctx.publish("invoice", "c")
+
+    task, invoiced = run(parent)
+
+    assert (task.error, "".join(invoiced)) == (None, "ABabc")
+
+
+def test_a_branch_that_publishes_a_varying_payload_fails_and_submits_no_other(impatient: None) -> None:
+    async def parent(ctx: Context, payload: Any) -> None:
+        await asyncio.gather(*(ctx.apublish("invoice", str(uuid.uuid4())) for _ in range(2)))
+        await ctx.sleep("pause", 30)
+
+    task, invoiced = run(parent)
+
+    assert (task.error.code, len(invoiced)) == ("STEP_CHANGED", 2)

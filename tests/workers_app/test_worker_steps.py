@@ -41,6 +41,15 @@ def test_the_next_attempt_gets_the_recorded_steps_digit_for_digit(node: Node, wo
     ]
 
 
+def test_the_answer_to_a_step_tells_of_a_cancel(node: Node, worker: Worker) -> None:
+    offer = worker.run()
+    node.cancel(offer)
+    worker.expect("cancel")
+
+    assert step(worker, offer, "reserve", "DONE") == {"status": "RECORDED", "cancel_requested": True}
+    worker.finish(offer, "CANCELED")
+
+
 def test_a_malformed_step_is_invalid_and_the_attempt_continues(worker: Worker) -> None:
     offer = worker.run(retry=SAFE)
     for name, event, more, code in (

@@ -293,6 +293,7 @@ def _server_messages() -> dict[str, Schema]:
         name: {**schema, "description": "Why the progress update was rejected."}
         for name, schema in error_fields.items()
     }
+    canceled = {"cancel_requested": described({"const": True}, "The task was asked to stop.")}
     renewed = _item("RENEWED", {**lease, "cancel_requested": BOOLEAN}, progress_error)
     renewed["dependentRequired"] = {"code": ["message"], "message": ["code"]}
     examples = sorted({*ERROR_CODES.values(), *CLOSE_CODES, "UNAVAILABLE"})
@@ -313,7 +314,11 @@ def _server_messages() -> dict[str, Schema]:
             _item("LOST", {}, {"may_continue": described({"const": True}, "This Celery task need not stop yet.")}),
         ),
         "stepped": _answers(
-            "stepped", _item("RECORDED"), _item("ALREADY"), ref("lost"), _item("INVALID", error_fields)
+            "stepped",
+            _item("RECORDED", {}, canceled),
+            _item("ALREADY", {}, canceled),
+            ref("lost"),
+            _item("INVALID", error_fields),
         ),
         "finished": _answers(
             "finished",

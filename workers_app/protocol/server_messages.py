@@ -218,7 +218,7 @@ def _item(result: Result) -> dict[str, Any]:
     members: dict[str, Any] = {"attempt_id": result.attempt_id, "status": result.answer.value}
     if result.lease_until is not None:
         members["lease_until"] = _timestamp(result.lease_until)
-    if result.answer is Answer.RENEWED:
+    if result.answer is Answer.RENEWED or result.cancel_requested:
         members["cancel_requested"] = result.cancel_requested
     if result.may_continue:
         members["may_continue"] = True

@@ -48,7 +48,10 @@ class LocalAttempt:
         steps: Mapping[str, Any],
         crash_at: tuple[str, str] | None = None,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        is_canceled: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_canceled = is_canceled
+        self._coroutine: asyncio.Task[Any] | None = None
         self._handler = handler
         self._crash_at = crash_at
         self.has_crashed = False
@@ -90,8 +93,9 @@ class LocalAttempt:
             return copy_context().run(run, self._run_coroutine, self.context.task)
 
     async def _run_coroutine(self) -> Report:
-        if self.context.cancelled and (task := asyncio.current_task()) is not None:
-            task.cancel()  # A test has asked the attempt to stop in advance. A worker would cancel the coroutine too.
+        self._coroutine = asyncio.current_task()
+        if self.context.cancel_reason is not None and self._coroutine is not None:
+            self._coroutine.cancel()  # A test has asked the attempt to stop in advance. A worker would do this too.
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None) -> Future[None]:
@@ -108,9 +112,17 @@ class LocalAttempt:
         if event == "DONE":
             self.steps[name] = decode(result or "null")
             self._crash_if(self._crash_at == (name, "after"))
+        self._pass_on_cancel()
         committed: Future[None] = Future()
         committed.set_result(None)
         return committed
+
+    def _pass_on_cancel(self) -> None:
+        """Ask the handler to stop if its task was canceled, as a server's answer to a step does."""
+        if self.context.cancel_reason is None and self._is_canceled():
+            self.context._cancel("REQUESTED")
+            if self._coroutine is not None:
+                self._coroutine.get_loop().call_soon_threadsafe(self._coroutine.cancel)
 
     def _crash_if(self, is_due: bool) -> None:
         """Raise Died if the crash is due or has happened before, because a dead worker records nothing more."""

@@ -185,6 +185,7 @@ class SimulatedOrbit(PollingClient):
             steps=task.steps,
             crash_at=crash,
             now=self.store.now,
+            is_canceled=lambda: task.cancel_requested,
         )
         report = attempt.run()
         with self.store.lock:

@@ -68,7 +68,7 @@ def attempt(
             try:
                 # If the function runs past its timeout, its stack is logged. If it cannot connect to the main database,
                 # it keeps trying for a while.
-                with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancelled):
+                with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancel_reason is not None):
                     yield
                     has_returned = True
             except BaseException as error:

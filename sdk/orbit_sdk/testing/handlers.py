@@ -57,6 +57,9 @@ class _Recorder(ChildPublisher):
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         return [self.publish(item.key, item.task).task_id for item in items]
 
+    def find(self, key: str) -> None:
+        """No earlier attempt has submitted a child."""
+
     def outcomes(self, task_ids: Sequence[str]) -> None:
         """There are no outcomes, because recorded children never run."""
 

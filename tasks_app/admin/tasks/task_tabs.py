@@ -118,13 +118,15 @@ def _describe(event: Event, entries_by_record: Mapping[str, Entry], *, may_read:
     if step in entries_by_record:
         entry = entries_by_record[step]
         return _entry_label(entry, step), entry.name
-    # The next four kinds of record are the SDK's own bookkeeping, and belong to no entry.
+    # The next five kinds of record are the SDK's own bookkeeping, and belong to no entry.
     if step is not None and step_records.is_result_marker(step):
         return _("Step result checked"), ""
     if step is not None and step_records.is_failed_try(step):
         return _("Step failed"), ""
     if step is not None and step_records.is_gather_part(step):
         return _("Waiting for room for more child tasks"), ""
+    if step is not None and step_records.is_branch_child(step):
+        return _("Child tasks"), ""
     if step is not None and step_records.is_loose_match(step):
         return _("Child tasks"), _(
             "A later attempt passed other UUIDs or timestamps, and got the results of these tasks."

@@ -72,12 +72,11 @@ def test_a_person_decides_about_the_open_step(place: Place, happened: bool, canc
     charged: list[int] = []
 
     def order(ctx: Context, payload: Any) -> Any:
-        if canceled:
-            task = place.orbit.get_task(ctx.task.task_id)
-            place.orbit.cancel_task(task.task_id, task.revision)
-        return [ctx.step("price", lambda: 5), ctx.step("charge", charge, once=True)]
+        return [ctx.step("price", lambda: 5), ctx.step("charge", charge, ctx.task.task_id, once=True)]
 
-    def charge() -> int:
+    def charge(task_id: str) -> int:
+        if canceled:
+            place.orbit.cancel_task(task_id, place.orbit.get_task(task_id).revision)
         charged.append(1)
         if len(charged) == 1:
             raise TimeoutError("the provider does not answer")

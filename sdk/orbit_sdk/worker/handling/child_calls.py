@@ -1,4 +1,4 @@
-"""Derives the idempotency keys of a handler's child tasks, and submits those children, for `Context`.
+"""Submits the child tasks of a handler, for `Context`.
 
 The *publisher* is the client that submits and reads children. `Work` is a generator that yields whatever it must wait
 for, so that threads and coroutines can both run it.
@@ -6,49 +6,124 @@ for, so that threads and coroutines can both run it.
 
 from __future__ import annotations
 
-import threading
-from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from orbit_sdk.errors import OrbitError
+from orbit_sdk.errors import IdempotencyConflict, OrbitError
+from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
 from orbit_sdk.shared.gathers import gather_key
-from orbit_sdk.worker.outcomes import ChildFailed
+from orbit_sdk.worker.outcomes import ChildFailed, Fail
+from orbit_sdk.worker.workflows.cancellation import CancelCheck
+from orbit_sdk.worker.workflows.child_keys import ChildKeys
 from orbit_sdk.worker.workflows.children import Parent, with_restored_result
-from orbit_sdk.worker.workflows.fingerprints import digest
 from orbit_sdk.worker.workflows.gathering import Gather
+from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.steps import Steps
-from orbit_sdk.worker.workflows.work import Work
+from orbit_sdk.worker.workflows.work import Call, Work
 
 T = TypeVar("T")
-
-
-class ChildKeys:
-    """Numbers the calls of `publish` in one attempt. The same call gets the same key in every attempt."""
-
-    def __init__(self) -> None:
-        self._calls: Counter[str | None] = Counter()  # By the step that made the call, if any.
-        self._lock = threading.Lock()
-
-    def next_key(self, task_id: str, given: str | None, steps: Steps | None) -> str:
-        """Return the idempotency key of the next child: from the caller's `given` key, or else from a counter."""
-        if given is not None:
-            return f"child:{task_id}:={given}"
-        # Later attempts skip a recorded step, so the calls inside it must not shift the numbers of those after it.
-        step = None if steps is None else steps.current
-        scope = "" if step is None else f"step-{digest([step])}:"
-        with self._lock:
-            self._calls[step] += 1
-            return f"child:{task_id}:{scope}{self._calls[step]}"
 
 
 class CancellableParent(Parent, Protocol):
     """Implemented by `Context`."""
 
+    _steps: Steps | None
+    _child_keys: ChildKeys
+    _conflicts: list[IdempotencyConflict]  # over keys that the SDK has derived
+
     def raise_if_cancelled(self) -> None: ...
+
+
+def publish_child(
+    parent: CancellableParent,
+    build: Callable[[], SubmitTask],
+    given_key: str | None,
+    check: CancelCheck,
+    pause: Callable[[float], object],
+) -> Work:
+    """Choose the key of the child that `build` returns, submit the child, and return its receipt.
+
+    `pause` sleeps in the caller's way: in its thread, or in its event loop.
+    """
+    keys, steps = parent._child_keys, parent._steps
+    scope = check.scope(None if steps is None else steps.current)
+    if given_key is None and keys.is_in_branch():
+        return (yield from _Publication(parent, build(), check).run_in_branch(scope, pause))
+    key = keys.next_numbered(scope) if given_key is None else keys.of_caller(given_key)
+    return (yield from _Publication(parent, build(), check).run(key, is_derived=given_key is None))
+
+
+@dataclass(frozen=True, slots=True)
+class _Publication:
+    """One call of `ctx.publish`."""
+
+    parent: CancellableParent
+    child: SubmitTask
+    check: CancelCheck
+
+    def run(self, key: str, *, is_derived: bool) -> Work:
+        yield from self._move_on()
+        return (yield from self._submit(key, is_derived=is_derived))
+
+    def run_in_branch(self, scope: str | None, pause: Callable[[float], object]) -> Work:
+        keys, steps = self.parent._child_keys, self.parent._steps
+        key = keys.next_in_branch(scope, self.child)
+        yield from self._move_on()
+        if self.parent.attempt > 1:
+            arguments = (scope, key, self.child, self._find, self._send)
+            accepted = yield Call(keys.repeat_numbered, arguments, blocks=True)
+            if accepted is not None:
+                return accepted
+        # Later attempts do not repeat the calls in a step or those that undo, so these must not be recorded.
+        if steps is None or steps.may_be_in_step or self.check.is_undo:
+            return (yield from self._submit(key, is_derived=True))
+
+        recorded = steps.branch_children
+        if not recorded.reach(key) and recorded.unreached and not (yield from self._exists(key)):
+            advice = "compute values that vary in a step, or pass a key="
+            changed = Fail(STEP_CHANGED, f"an earlier attempt published other children in its branches: {advice}")
+            yield from steps.wait_for_branches(lambda: bool(recorded.unreached), changed, self.check, pause)
+        accepted = yield from self._submit(key, is_derived=True)
+        yield from recorded.record(key, self.child.handler)
+        return accepted
+
+    def _move_on(self) -> Work:
+        """Record any step's exception that the task has caught, so that a later attempt takes the same path."""
+        if self.parent._steps is not None:
+            yield from self.parent._steps.move_on()
+
+    def _submit(self, key: str, *, is_derived: bool) -> Work:
+        # A canceled task gets past the children of its earlier attempts, so that it can undo what followed them.
+        is_repeat = self.check.refuses and self.parent.attempt > 1 and (yield from self._exists(key))
+        if not is_repeat:
+            if self.parent._steps is None:
+                self.check.before_new_work()
+            else:
+                self.parent._steps.admit(self.check)
+        try:
+            return (yield Call(self._send, (key,), blocks=True))
+        except IdempotencyConflict as conflict:
+            if is_derived:
+                self.parent._conflicts.append(conflict)
+            raise
+
+    def _send(self, key: str) -> Accepted:
+        child = replace(self.child, undo=self.check.is_undo)
+        defer = attempt_scope.current().defer_child  # Atomic work submits its children after its commit.
+        promised: Accepted | None = None if defer is None else defer(key, child)
+        if promised is not None:
+            return promised
+        return call_publisher(self.parent, self.parent._require_publisher().publish, key, child)
+
+    def _exists(self, key: str) -> Work:
+        return (yield Call(self._find, (key,), blocks=True)) is not None
+
+    def _find(self, key: str) -> Task | None:
+        return call_publisher(self.parent, self.parent._require_publisher().find, key)
 
 
 def call_publisher(parent: CancellableParent, send: Callable[..., T], *args: Any) -> T:
@@ -68,19 +143,36 @@ def gather_children(
     parent: CancellableParent,
     steps: Steps,
     children: list[SubmitTask],
+    check: CancelCheck,
+    name: str | None,
     *,
-    naming: Work,
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
-    """Submit the children of `ctx.gather`, wait for them, and return their results in order.
+    """Return the work that submits the children of `ctx.gather`, waits for them, and returns their results in order.
 
-    `naming` comes from `Steps.name_gather`. The other arguments are those of `Context.gather`.
+    The call is counted at once, because a coroutine may do that work later and in another branch.
     """
+    naming = steps.name_gather(name, children, check, strict=strict)
+    return _gather(parent, steps, children, check, naming, strict=strict, return_exceptions=return_exceptions)
+
+
+def _gather(
+    parent: CancellableParent,
+    steps: Steps,
+    children: list[SubmitTask],
+    check: CancelCheck,
+    naming: Work,
+    *,
+    strict: bool,
+    return_exceptions: bool,
+) -> Work:
     publisher = parent._require_publisher()  # A context without a client is refused even if there are no children.
     name = yield from naming
     if not children:
         return []
+    if check.is_undo:
+        children = [replace(child, undo=True) for child in children]
     items = [BatchItem(gather_key(parent.task.task_id, name, number), child) for number, child in enumerate(children)]
 
     def submit(positions: Iterable[int]) -> Any:
@@ -96,7 +188,7 @@ def gather_children(
     )
     # This submits the children unless an earlier attempt has, and suspends the task until all have ended. Their results
     # come back as JSON, which `with_restored_result` converts to the declared types.
-    stored = yield from steps.gather(gather)
+    stored = yield from steps.gather(gather, check)
     outcomes = [with_restored_result(parent, child, outcome) for child, outcome in zip(children, stored, strict=True)]
     if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):
         raise ChildFailed(outcomes)

@@ -28,15 +28,16 @@ from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.references import result_id_field
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
-from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
 from orbit_sdk.worker.handling.atomic import atomic_step
-from orbit_sdk.worker.handling.child_calls import ChildKeys, call_publisher, gather_children
+from orbit_sdk.worker.handling.child_calls import gather_children, publish_child
 from orbit_sdk.worker.handling.coroutine_steps import CoroutineSteps
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.offered_task import OfferedTask as OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
+from orbit_sdk.worker.workflows.cancellation import REQUESTED, CancelCheck, Cancellation
+from orbit_sdk.worker.workflows.child_keys import ChildKeys
 from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
 from orbit_sdk.worker.workflows.children import TaskDefinition, adopt, build_child
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
@@ -47,6 +48,7 @@ from orbit_sdk.worker.workflows.step_options import (
     StepOptions,
     StepRunner,
     exception_classes,
+    not_callable,
     refuse_options,
 )
 from orbit_sdk.worker.workflows.step_retries import StepRetry
@@ -95,7 +97,8 @@ class Context:
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
-        self._child_keys = ChildKeys()
+        self._cancellation = Cancellation()
+        self._child_keys = ChildKeys(task.task_id)
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
         # `child` sets this to the child's handler, and `gather` clears it. If it is still set when the task succeeds,
         # the worker warns that the child was never submitted.
@@ -124,7 +127,11 @@ class Context:
 
     @property
     def cancelled(self) -> bool:
-        """Whether the attempt should stop because of a cancellation, deadline, timeout or lost lease."""
+        """Whether the attempt should stop because of a cancellation, deadline, timeout or lost lease.
+
+        Code that has seen a cancellation here may still begin steps and child tasks, to undo its work.
+        """
+        self._cancellation.notice()
         return self._cancel_reason is not None
 
     @property
@@ -134,7 +141,7 @@ class Context:
 
     def check_cancelled(self) -> bool:
         """Whether the attempt should stop; `cancelled` as a method."""
-        return self._cancel_reason is not None
+        return self.cancelled
 
     def raise_if_cancelled(self) -> None:
         """Raise Cancelled if the attempt should stop. The attempt is then reported as CANCELED."""
@@ -153,6 +160,7 @@ class Context:
     def _cancel(self, reason: str) -> None:
         """Ask the handler to stop. The first reason is kept, unless the lease is lost later."""
         with self._lock:
+            self._cancellation.is_requested |= reason == REQUESTED
             if self._cancel_reason is None or reason == "LEASE_LOST":
                 self._cancel_reason = reason
             if self._cancelled is not None:
@@ -229,6 +237,7 @@ class Context:
         copy of that exception without calling the function.
 
         Raises DuplicateStep if this attempt has already used `name`, except for a step that raised an exception.
+        After a cancel, a new step, wait or child raises Cancelled, except while that exception is being handled.
         """
         refuse_options(name, kwargs)
         return self._step(StepOptions(once, refused), name, function, *args, **kwargs)
@@ -268,7 +277,7 @@ class Context:
         if isinstance(name, str) and name in steps.done:  # An earlier attempt has recorded it, so it is skipped.
             self._ungathered = None  # No warning: the skipped function may have gathered the child.
         elif not callable(function):
-            raise _not_callable(name, function)
+            raise not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         once = options.once
@@ -282,11 +291,11 @@ class Context:
         store = (lambda value: value) if is_atomic else values.store
         function = self._adapt_step(function)
         refused = exception_classes(options.refused)
+        check = self._cancellation.check_for_caller()
+        run_step = partial(steps.step, once=once, refused=refused, store=store, reconcile=reconcile, retry=retry)
 
         def work() -> Work:
-            recorded = yield from steps.step(
-                name, function, args, kwargs, once=once, refused=refused, store=store, reconcile=reconcile, retry=retry
-            )
+            recorded = yield from run_step(name, function, args, kwargs, check=check)
             return values.restore(recorded)
 
         return self._run(work())
@@ -309,7 +318,8 @@ class Context:
         The attempt ends here. The handler later restarts from the top and skips its recorded steps. A sleep shorter
         than one second does not end the attempt. In a coroutine, use `await ctx.sleep(…)`.
         """
-        return self._run(self._require_steps().sleep(name, float(seconds_of(duration))))
+        check = self._cancellation.check_for_caller()
+        return self._run(self._require_steps().sleep(name, float(seconds_of(duration)), check))
 
     def wait_for(self, name: str, *, timeout: float | timedelta | None = None, default: Any = NO_DEFAULT) -> Any:
         """Wait for a signal (see `client.signal_task`) without holding a worker slot, and return its payload.
@@ -318,7 +328,8 @@ class Context:
         the same outcome. After a timeout, you can wait for the signal again. In a coroutine, use
         `await ctx.wait_for(…)`.
         """
-        return self._run(self._wait_for([name], timeout, default, with_name=False))
+        check = self._cancellation.check_for_caller()
+        return self._run(self._wait_for([name], timeout, default, check, with_name=False))
 
     def wait_for_any(
         self, names: Iterable[str], *, timeout: float | timedelta | None = None, default: Any = NO_DEFAULT
@@ -327,14 +338,21 @@ class Context:
 
         `default` replaces the whole pair, so pass one such as `(None, None)` if you unpack the result.
         """
-        return self._run(self._wait_for(names, timeout, default, with_name=True))
+        check = self._cancellation.check_for_caller()
+        return self._run(self._wait_for(names, timeout, default, check, with_name=True))
 
     def _wait_for(
-        self, names: Iterable[str], timeout: float | timedelta | None, default: Any, *, with_name: bool
+        self,
+        names: Iterable[str],
+        timeout: float | timedelta | None,
+        default: Any,
+        check: CancelCheck,
+        *,
+        with_name: bool,
     ) -> Work:
         signals = checked_signals(names)
         seconds = None if timeout is None else float(seconds_of(timeout))
-        received = yield from self._require_steps().wait_for(signals, seconds)
+        received = yield from self._require_steps().wait_for(signals, seconds, check)
         if received is not None:
             _name, payload = received
             return received if with_name else payload
@@ -352,7 +370,8 @@ class Context:
     async def _await_handler(self, handler: Awaitable[T]) -> T:
         """Await a coroutine handler and the steps that it has started. Raises Fail if it misused one."""
         try:
-            result = await (handler if self._steps is None else self._steps.await_handler(handler))
+            with self._child_keys.in_handler(), self._cancellation.in_event_loop():
+                result = await (handler if self._steps is None else self._steps.await_handler(handler))
         except BaseException as error:
             await self.steps_ended()
             if self._steps is None:
@@ -397,6 +416,7 @@ class Context:
             raise Fail(
                 "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
             )
+        self._cancellation.raise_if_ignored()
 
     def _require_steps(self) -> Steps:
         if self._steps is None:
@@ -418,19 +438,19 @@ class Context:
         For a Django task or an App task, pass its arguments in place of the payload (or as `args`) and in `kwargs`. It
         uses its own queue and options, except `key`.
 
-        The idempotency key is derived from the parent's task ID and the call's sequence number (or `key`, which must be
-        unique among the parent's children), so a retried parent does not create duplicates. A submission with an
-        unknown outcome is retried. In an atomic task or step, the child is submitted after the commit.
+        The idempotency key is derived from the parent's task ID and the call's sequence number, so a retried parent
+        does not create duplicates. In a thread or an asyncio task, the child's content replaces that number. So does
+        `key`, which must be unique among the parent's children. A submission with an unknown outcome is retried. In an
+        atomic task or step, the child is submitted after the commit.
 
         Raises ApiError if Orbit rejects the child: FailedPrecondition if this is no longer the parent's current
         attempt, or IdempotencyConflict if an earlier attempt used the key with different content. Without `key`, an
         uncaught conflict fails the task with STEP_CHANGED.
         """
-        child_key = self._child_keys.next_key(self.task.task_id, key, self._steps)
-        if self._steps is not None:
-            # Record any step's exception that the task has caught, so that a later attempt takes the same path.
-            drive(self._steps.move_on(), perform)
-        return self._publish(child_key, build_child(self, handler, payload, options), is_numbered=key is None)
+        build = partial(build_child, self, handler, payload, options)
+        work = publish_child(self, build, key, self._cancellation.check_for_caller(), time.sleep)
+        accepted: Accepted = drive(work, perform)
+        return accepted
 
     async def apublish(
         self,
@@ -441,24 +461,10 @@ class Context:
         **options: Unpack[ChildOptions],
     ) -> Accepted:
         """`publish` for coroutines."""
-        child_key = self._child_keys.next_key(self.task.task_id, key, self._steps)
-        child = build_child(self, handler, payload, options)
-        if self._steps is not None:
-            await adrive(self._steps.move_on(), aperform)
-        return await asyncio.to_thread(self._publish, child_key, child, is_numbered=key is None)
-
-    def _publish(self, key: str, child: SubmitTask, *, is_numbered: bool) -> Accepted:
-        """Submit a child. A conflict over a key that the SDK has numbered is remembered for `_failure_of`."""
-        defer = attempt_scope.current().defer_child  # Atomic work submits its children after its commit.
-        promised: Accepted | None = None if defer is None else defer(key, child)
-        if promised is not None:
-            return promised
-        try:
-            return call_publisher(self, self._require_publisher().publish, key, child)
-        except IdempotencyConflict as conflict:
-            if is_numbered:
-                self._conflicts.append(conflict)
-            raise
+        build = partial(build_child, self, handler, payload, options)
+        work = publish_child(self, build, key, self._cancellation.check_for_caller(), asyncio.sleep)
+        accepted: Accepted = await adrive(work, aperform)
+        return accepted
 
     def _failure_of(self, error: BaseException) -> BaseException:
         """Return the exception to report for one that the handler did not catch.
@@ -508,24 +514,14 @@ class Context:
         adopted = adopt(self, children)  # This makes each task a child of this attempt.
         self._ungathered = None
         steps = self._require_steps()
-        naming = steps.name_gather(name, adopted, strict=strict)
-        return self._run(
-            gather_children(self, steps, adopted, naming=naming, strict=strict, return_exceptions=return_exceptions)
-        )
+        check = self._cancellation.check_for_caller()
+        work = gather_children(self, steps, adopted, check, name, strict=strict, return_exceptions=return_exceptions)
+        return self._run(work)
 
     def _require_publisher(self) -> ChildPublisher:
         if self._publisher is None:
             raise InvalidRequest("publish", "this context has no client to submit child tasks with")
         return self._publisher
-
-
-def _not_callable(name: str, given: object) -> TypeError:
-    """Return the error for a step whose function is not callable, with a hint about the likely mistake."""
-    if hasattr(given, "enqueue"):
-        kind, hint = "a task", "pass its .enqueue to start it, or use gather([context.child(...)]) to wait for it"
-    else:
-        kind, hint = type(given).__name__, f"write step({name!r}, function, *args), without calling the function"
-    return TypeError(f"step {name!r} needs a function, not {kind}: {hint}")
 
 
 class AttemptState:

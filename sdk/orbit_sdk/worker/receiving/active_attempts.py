@@ -68,8 +68,11 @@ class ActiveAttempts:
         """Ask a handler to stop, and watch whether it does."""
         context = self._contexts.get(attempt.attempt_id)
         if context is not None:
+            # Orbit repeats a cancel with each renewal and step. That must not interrupt a coroutine that is undoing.
+            is_repeat = reason == context.cancel_reason == "REQUESTED"
             context._cancel(reason)
-            self._runners.coroutines.cancel(attempt.attempt_id)
+            if not is_repeat:
+                self._runners.coroutines.cancel(attempt.attempt_id)
             if self._run_in[attempt.attempt_id] is not RunIn.PROCESS:  # A child process is killed instead.
                 self.stuck.watch(attempt)
 

@@ -53,7 +53,8 @@ def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
-            result = handler.function(context, payload)
+            with context._child_keys.in_handler():
+                result = handler.function(context, payload)
             context.require_no_wait()  # This raises if the handler has caught the exception that suspends it.
             report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:

@@ -100,6 +100,9 @@ class ItemReplies:
             return
         attempt = report.attempt
         if item["status"] in ("RECORDED", "ALREADY"):
+            # The handler must know of a cancel before it wakes, or it would begin its next step.
+            if item.get("cancel_requested") and attempt.phase is Phase.RUNNING:
+                self._host.cancel(attempt, "REQUESTED")
             attempt.step_reports.remove(report)
             report.committed.set_result(None)
         elif item["status"] == "INVALID":

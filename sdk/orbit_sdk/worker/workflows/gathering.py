@@ -33,7 +33,7 @@ from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.workflows.step_codec import GatherRecord
 from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.waits import Waits
-from orbit_sdk.worker.workflows.work import Call, Work
+from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
 # A replayed task waits for the children of its original. Their end wakes only that original, so the replay polls.
 REPLAY_POLL = timedelta(seconds=30)
@@ -65,15 +65,17 @@ class Gathers:
         self._now = now
         self._numbers = numbers  # The Python types to which JSON numbers are decoded.
 
-    def run(self, gather: Gather) -> Work:
+    def run(self, gather: Gather, admit: Admit) -> Work:
         """Return the outcomes of the children, in order. Raises Suspended until all have ended."""
         if gather.name not in self._journal.done:
+            admit()
             yield from self._submit_children(gather)
+            admit()  # The answer to the record may have told of a cancel.
             raise self._waits.suspended(children=True)  # Orbit wakes the task at once if they have already ended.
         recorded = self._journal.read(gather.name, GatherRecord.decode)
         order = yield from self._match_children(gather, recorded.task_ids, recorded.fingerprint)
         is_replay = recorded.parent_id != self._task_id
-        outcomes = yield from self._outcomes(gather, recorded.task_ids, is_replay=is_replay)
+        outcomes = yield from self._outcomes(gather, recorded.task_ids, admit, is_replay=is_replay)
         return [outcomes[position] for position in order]
 
     def _submit_children(self, gather: Gather) -> Work:
@@ -168,7 +170,7 @@ class Gathers:
             raise children_changed(gather.name)
         return order
 
-    def _outcomes(self, gather: Gather, task_ids: Sequence[str], *, is_replay: bool) -> Work:
+    def _outcomes(self, gather: Gather, task_ids: Sequence[str], admit: Admit, *, is_replay: bool) -> Work:
         """Return the children's outcomes, from their record or from Orbit. Raises Suspended until all have ended."""
         outcomes_step = step_codec.outcomes_name(gather.name)
         if outcomes_step in self._journal.done:
@@ -178,6 +180,7 @@ class Gathers:
                 return recorded_outcomes
         current_outcomes = yield Call(gather.read_outcomes, (task_ids,), blocks=True)
         if current_outcomes is None:
+            admit()
             if is_replay:
                 raise self._waits.suspended(until=self._now() + REPLAY_POLL)
             raise self._waits.suspended(children=True)

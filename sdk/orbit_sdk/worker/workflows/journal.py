@@ -37,6 +37,7 @@ class Journal:
 
     def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
+        self.is_resuming = bool(self.done)  # Earlier attempts have left records, and this one has added none.
         self._report = report
         self._numbers = numbers  # The Python types to which JSON numbers are decoded.
 
@@ -44,6 +45,7 @@ class Journal:
         """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
         text = _encoded(name, result)
         yield self._report(name, "DONE", text)
+        self.is_resuming = False
         self.done[name] = decode(text, numbers=self._numbers)
         return self.done[name]
 

@@ -18,6 +18,7 @@ from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import (
     ApiError,
@@ -27,6 +28,7 @@ from orbit_sdk.errors import (
     NotFound,
     OrbitError,
     OutcomeUnknown,
+    PermissionDenied,
 )
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
@@ -181,6 +183,13 @@ class ChildPublisher:
         try:
             return _retry_until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
         except NotFound:
+            return None
+
+    def find(self, key: str) -> Task | None:
+        """Return the child with this idempotency key, or None if there is none that the credential may read."""
+        try:
+            return _retry_until_known(partial(task_with_payload, self.client, reference_of(key)))
+        except (NotFound, PermissionDenied):
             return None
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:

@@ -26,7 +26,7 @@ from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.journal import Journal
 from orbit_sdk.worker.workflows.step_codec import WaitKind
 from orbit_sdk.worker.workflows.waits import Waits
-from orbit_sdk.worker.workflows.work import Work
+from orbit_sdk.worker.workflows.work import Admit, Work
 
 
 class SignalWaits:
@@ -61,7 +61,7 @@ class SignalWaits:
             return signals[0]
         return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
 
-    def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None) -> Work:
+    def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None, admit: Admit) -> Work:
         """Return the name and the payload of the first of the signals, or None after the timeout."""
         done = self._journal.done
         timeout_name = step_codec.timeout_name(name)
@@ -69,6 +69,8 @@ class SignalWaits:
             self._has_timed_out[frozenset(signals)] = True
             return None
 
+        if name not in done and self._first_received(signals) is None:
+            admit()
         has_numbered_name = name not in signals
         if has_numbered_name and name not in done:
             ends_at = None if seconds is None else self._now() + timedelta(seconds=seconds)
@@ -82,6 +84,7 @@ class SignalWaits:
         # An attempt gets the signals only at its start. If it was woken before the deadline, it can lack a signal that
         # arrived in time. The wait therefore times out only in an attempt that was woken after the deadline.
         if until is None or self._waits.woken_at < until:
+            admit()
             if len(signals) > 1:
                 self._alternatives.update(signals)
             raise self._waits.suspended(until=until, signals=signals)

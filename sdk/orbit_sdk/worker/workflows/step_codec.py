@@ -209,6 +209,15 @@ def outcomes_name(gather: str) -> str:
     return f"{gather}:ended"
 
 
+def branch_child_name(key: str) -> str:
+    """Name the record of a child that a branch has published. A replay's key differs only before the last colon."""
+    return f"child {digest([key.rpartition(':')[2]])} of a branch"
+
+
+def is_branch_child_name(name: str) -> bool:
+    return re.fullmatch(r"child [0-9a-f]{16} of a branch", name) is not None
+
+
 def exception_name(step: str, number: int) -> str:
     """Name the record of a caught exception. They are numbered, because a loop can make one step raise many times."""
     return f"exception {number} of step {digest([step])}"

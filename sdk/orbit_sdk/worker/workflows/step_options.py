@@ -71,3 +71,12 @@ def refuse_options(name: str, kwargs: Mapping[str, object]) -> None:
         if keyword in kwargs:
             advice = f"write using({keyword}=...).step(...) for the option, or using().step(...) for an argument"
             raise ConfigError(f"step {name!r}: step() does not take {keyword}: {advice}")
+
+
+def not_callable(name: str, given: object) -> TypeError:
+    """Return the error for a step whose function is not callable, with a hint about the likely mistake."""
+    if hasattr(given, "enqueue"):
+        kind, hint = "a task", "pass its .enqueue to start it, or use gather([context.child(...)]) to wait for it"
+    else:
+        kind, hint = type(given).__name__, f"write step({name!r}, function, *args), without calling the function"
+    return TypeError(f"step {name!r} needs a function, not {kind}: {hint}")

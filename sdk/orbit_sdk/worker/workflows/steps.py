@@ -30,7 +30,8 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
@@ -50,8 +51,10 @@ from orbit_sdk.worker.outcomes import (
     prevailing_snooze,
 )
 from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.branch_children import BranchChildren
 from orbit_sdk.worker.workflows.branches import catch_up, current_task
 from orbit_sdk.worker.workflows.caller import CallingTask
+from orbit_sdk.worker.workflows.cancellation import NO_CANCEL, CancelCheck
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.workflows.gather_names import GatherNames
 from orbit_sdk.worker.workflows.gathering import Gather, Gathers, children_changed
@@ -64,6 +67,7 @@ from orbit_sdk.worker.workflows.work import Call, Work
 
 T = TypeVar("T")
 Store = Callable[[object], object]  # converts the return value of a step to what is recorded
+_REFUSALS_MAX = 10  # how often a canceled task may call one step
 
 
 def _exception_changed(name: str, error: Exception) -> Fail:
@@ -75,6 +79,11 @@ def _exception_changed(name: str, error: Exception) -> Fail:
 _inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)  # set during a once step
 # The step whose function is running in this context, and the `Steps` that it belongs to.
 _current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_step", default=None)
+
+
+class _StepCall(NamedTuple):
+    function: Call
+    check: CancelCheck
 
 
 class Steps:
@@ -101,6 +110,7 @@ class Steps:
         self._waits = Waits(task, self._journal, now)
         self._gathers = Gathers(task, self._journal, self._waits, now, numbers)
         self._gather_names = GatherNames(self._journal.done)
+        self.branch_children = BranchChildren(self._journal)
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
         self.done = self._journal.done  # the values of the task's records, by name
@@ -178,6 +188,11 @@ class Steps:
             raise DuplicateStep(name)
         self._used_names.add(name)
 
+    def admit(self, check: CancelCheck) -> None:
+        """Raise Cancelled if a cancel forbids new work. A once step goes on, because stopping leaves it UNKNOWN."""
+        if not self._is_inside_once_step():
+            check.before_new_work()
+
     def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
         """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them."""
         self.raise_if_handed_back()
@@ -250,6 +265,7 @@ class Steps:
         store: Store = lambda value: value,
         reconcile: str | None = None,
         retry: StepRetry | None = None,
+        check: CancelCheck = NO_CANCEL,
     ) -> Work:
         """Return the step's result: the recorded one, or else that of running its function. See `Context.step`.
 
@@ -259,7 +275,7 @@ class Steps:
         lists the exceptions by which its function says that it has had no effect, and `reconcile` is the JSON that
         declares its reconcile function.
         """
-        call = Call(function, args, kwargs)
+        call = _StepCall(Call(function, args, kwargs), check)
         if retry is not None and retry.is_default and self._is_inside_once_step():
             retry = None  # The task's `step_retry` is ignored here, because a task cannot wait while a step is open.
         if retry is not None:
@@ -288,8 +304,13 @@ class Steps:
                     result = yield from self._run_once_step(name, call, store, refused, reconcile)
                 else:
                     result = yield from self._run_repeatable_step(name, call, store)
-            except (Cancelled, ChildFailed):
-                # Neither is recorded: Cancelled is about this attempt only, and ChildFailed has a record of its own.
+            except Cancelled as error:  # It is not recorded, because it is about this attempt only.
+                self._used_names.remove(name)
+                if check.refuses and self._calls[name] > _REFUSALS_MAX:
+                    # A loop tries the step until it succeeds. It does not catch a wait, which ends a canceled task.
+                    raise self._waits.suspended(until=self._waits.woken_at) from error
+                raise
+            except ChildFailed:  # It has a record of its own.
                 raise
             except Exception as error:
                 yield from self._note_failure(name, error, retry, outer_step)
@@ -313,8 +334,9 @@ class Steps:
         self._caught.step_ended(name, error, outer_step=outer_step)
         self._used_names.remove(name)  # A loop may try it again.
 
-    def _run_repeatable_step(self, name: str, call: Call, store: Store) -> Work:
+    def _run_repeatable_step(self, name: str, call: _StepCall, store: Store) -> Work:
         """Call the function and record its result. If the attempt is lost in between, the next one calls it again."""
+        self.admit(call.check)
         with self._running_step(name):
             result = yield from self._call(name, call)
             try:
@@ -383,25 +405,25 @@ class Steps:
         if snooze is not None and not self._is_inside_once_step():
             raise snooze
 
-    def _call(self, name: str, call: Call) -> Work:
+    def _call(self, name: str, call: _StepCall) -> Work:
         """Call a step's function, with the step as `current`."""
         reset_token = _current_step.set((self, name))
         try:
-            return (yield call)
+            with call.check.inherited():
+                return (yield call.function)
         finally:
             _current_step.reset(reset_token)
 
     def _run_once_step(
-        self, name: str, call: Call, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
+        self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
         """Run a once step after the previous one has ended.
 
         They run one at a time, even in several branches, because Orbit can ask an operator about only one open step.
         """
-        if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
-            raise TypeError(
-                f"step {name!r} needs a function, not {type(call.function).__name__}: do not call it yourself"
-            )
+        function = call.function.function
+        if not callable(function):  # Once the step is open, any error makes the task UNKNOWN.
+            raise TypeError(f"step {name!r} needs a function, not {type(function).__name__}: do not call it yourself")
         finished: Future[None] = Future()
         with self._lock:
             previous_finished = self._once_finished
@@ -409,6 +431,7 @@ class Steps:
         try:
             if previous_finished is not None:
                 yield previous_finished
+            self.admit(call.check)
             with self._running_step(name):
                 return (yield from self._open_and_call(name, call, store, refused, reconcile))
         except Unknown as unknown:
@@ -418,7 +441,7 @@ class Steps:
             finished.set_result(None)
 
     def _open_and_call(
-        self, name: str, call: Call, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
+        self, name: str, call: _StepCall, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
         """Report a once step as begun, call its function, and record the result.
 
@@ -430,6 +453,9 @@ class Steps:
         except asyncio.CancelledError:
             yield self._report(name, "UNDONE", None)  # asked to stop before the work began
             raise
+        if call.check.refuses:  # The answer to the report has told of a cancel.
+            yield self._report(name, "UNDONE", None)
+            self.admit(call.check)
         reset_token = _inside_once.set(self)
         try:
             result = yield from self._call(name, call)
@@ -455,14 +481,14 @@ class Steps:
                 failure = invalid_result(name, error)
             raise Unknown(failure.message, step=name) from error
 
-    def sleep(self, name: str, seconds: float) -> Work:
+    def sleep(self, name: str, seconds: float, check: CancelCheck = NO_CANCEL) -> Work:
         """Wait for `seconds`, and suspend the task unless that is very short. See `Context.sleep`."""
         self._use_outside_once_step(name)
         self._refuse_in_transaction(name)
         yield from self.move_on(is_sleep=True)
-        yield from self._waits.sleep(name, seconds, self._pause)
+        yield from self._waits.sleep(name, seconds, self._pause, partial(self.admit, check))
 
-    def wait_for(self, signals: Sequence[str], seconds: float | None) -> Work:
+    def wait_for(self, signals: Sequence[str], seconds: float | None, check: CancelCheck = NO_CANCEL) -> Work:
         """Return the first signal's name and payload, or None after the timeout. See `Context.wait_for_any`."""
         self.raise_if_handed_back()
         step = self.current
@@ -473,43 +499,58 @@ class Steps:
         self.use(step_codec.timeout_name(name))  # No step may take the name of this wait's second record.
         self._refuse_in_transaction(name, *map(step_codec.signal_name, signals))
         yield from self.move_on()
-        return (yield from self._signals.wait(name, signals, scope, seconds))
+        return (yield from self._signals.wait(name, signals, scope, seconds, partial(self.admit, check)))
 
-    def name_gather(self, given: str | None, children: Sequence[SubmitTask], *, strict: bool) -> Work:
+    def name_gather(
+        self, given: str | None, children: Sequence[SubmitTask], check: CancelCheck, *, strict: bool
+    ) -> Work:
         """Count a call of `ctx.gather` at once, and return work that results in the name of its record.
 
         Raises ConfigError if the call cannot be recognized without a name.
         """
-        scope, in_branch = self.current, self.is_in_branch()
+        scope, in_branch = check.scope(self.current), self.is_in_branch()
         is_named_after_children = given is None and in_branch
         if is_named_after_children and not strict:
             raise ConfigError("in a thread or an asyncio task, gather(strict=False) needs a name=")
         name = self._gather_names.choose(given, children, scope, in_branch=in_branch)
-
-        def are_others_behind() -> bool:
-            self.raise_if_handed_back()
-            return self._gather_names.has_unreached(scope)
 
         def confirm() -> Work:
             if not children:
                 if strict and step_codec.is_gather(self.done.get(name)):
                     raise children_changed(name)
             elif is_named_after_children and name not in self.done:
-                have_caught_up = yield from catch_up(are_others_behind, self._pause)
-                if not have_caught_up:
-                    # If the task waits anyway, the missing branches may have been stopped. The next attempt decides.
-                    raise self._waits.suspended() if self.wait else children_changed(name)
+                are_behind = partial(self._gather_names.has_unreached, scope)
+                yield from self.wait_for_branches(are_behind, children_changed(name), check, self._pause)
             return name
 
         return confirm()
 
-    def gather(self, gather: Gather) -> Work:
+    def wait_for_branches(
+        self, are_behind: Callable[[], bool], error: Fail, check: CancelCheck, pause: Callable[[float], object]
+    ) -> Work:
+        """Let the other branches catch up with earlier attempts before a new child. Raises `error` if they do not."""
+
+        def must_wait() -> bool:
+            self.raise_if_handed_back()
+            self.admit(check)
+            return are_behind()
+
+        if not (yield from catch_up(must_wait, pause)):
+            # If the task waits anyway, the missing branches may have been stopped. The next attempt decides.
+            raise self._waits.suspended() if self.wait else error
+
+    @property
+    def may_be_in_step(self) -> bool:
+        """Whether the caller may be part of a step. A thread that a step's function starts does not know the step."""
+        return self.current is not None or (bool(self._running) and current_task() is None)
+
+    def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:
         """Return the outcomes of the children, in order. See `Context.gather`."""
         self._use_outside_once_step(gather.name)
         self.use(step_codec.outcomes_name(gather.name))  # No step may take the name of this gather's second record.
         self._refuse_in_transaction(gather.name)
         yield from self.move_on()
-        return (yield from self._gathers.run(gather))
+        return (yield from self._gathers.run(gather, partial(self.admit, check)))
 
     def suspended_until(self, until: datetime) -> Suspended:
         """Return the exception that ends the attempt, for a step that cannot run yet."""

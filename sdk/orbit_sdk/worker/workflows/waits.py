@@ -20,7 +20,7 @@ from orbit_sdk.worker.outcomes import Suspended
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.journal import Journal, kind_changed
 from orbit_sdk.worker.workflows.step_codec import Deadline, WaitKind
-from orbit_sdk.worker.workflows.work import Call, Work
+from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
 SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
 LONGEST_WAIT = timedelta(days=30)  # a longer sleep takes several waits
@@ -40,16 +40,21 @@ class Waits:
         # Formatting the time again would lose that offset, so `suspended` sends Orbit the recorded text.
         self._deadline_texts: dict[datetime, str] = {}
 
-    def sleep(self, name: str, seconds: float, pause: Callable[[float], object]) -> Work:
+    def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
         """Suspend the task, or call `pause` if little time is left."""
         # A short sleep needs no record. But if an earlier attempt has recorded a deadline, that deadline applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
+            if not self._journal.is_resuming:  # Otherwise an earlier attempt may have got past this sleep.
+                admit()
             yield Call(pause, (max(0.0, seconds),))
             return
+        if name not in self._journal.done:
+            admit()
         until = yield from self.deadline(name, seconds, WaitKind.SLEEP)
         # If the server woke the task after the deadline, the sleep is over, even if the local clock is behind.
         seconds_left = 0.0 if self.woken_at >= until else (until - self._now()).total_seconds()
         if seconds_left >= SHORT_SECONDS:
+            admit()
             raise self.suspended(until=until)
         yield Call(pause, (max(0.0, seconds_left),))
 

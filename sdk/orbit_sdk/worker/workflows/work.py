@@ -23,3 +23,4 @@ class Call:
 
 
 Work = Generator[Future[Any] | Call, Any, Any]
+Admit = Callable[[], None]  # Work calls this before it begins something new. It raises Cancelled after a cancel.

@@ -13,6 +13,7 @@ The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec
     result of step DIGEST     that step is an ordinary one, although its result looks like one of these records
     part N of gather DIGEST   the children that a gather submitted before it waited for room or was interrupted
     loose match of gather DIGEST          a later attempt passed other UUIDs or timestamps to that gather
+    child DIGEST of a branch              the task published a child from a thread or an asyncio task
     exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
     exception N of step DIGEST:released   that exception ended an attempt after all, so the step can run again
     try N of step DIGEST                  a step with its own retries failed; the attempt has the error
@@ -46,6 +47,7 @@ _GENERATED_NAME: Final = re.compile(r"gather \d+(?: of [0-9a-f]{16})?(?: in step
 _RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
 _GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
 _LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")
+_BRANCH_CHILD: Final = re.compile(r"child [0-9a-f]{16} of a branch")
 _EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
 _FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
 _SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
@@ -114,7 +116,8 @@ def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list
 
 def _is_bookkeeping(name: str) -> bool:
     """Whether a record with this name only serves the SDK, and stands for nothing that the handler did."""
-    return is_result_marker(name) or is_gather_part(name) or is_loose_match(name) or is_failed_try(name)
+    tests = (is_result_marker, is_gather_part, is_loose_match, is_failed_try, is_branch_child)
+    return any(test(name) for test in tests)
 
 
 def is_result_marker(name: str) -> bool:
@@ -127,6 +130,10 @@ def is_gather_part(name: str) -> bool:
 
 def is_loose_match(name: str) -> bool:
     return _LOOSE_MATCH.fullmatch(name) is not None
+
+
+def is_branch_child(name: str) -> bool:
+    return _BRANCH_CHILD.fullmatch(name) is not None
 
 
 def is_failed_try(name: str) -> bool:

@@ -94,7 +94,9 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
             continue
         if may_be_repeat:  # The worker must not run the step, and the task becomes UNKNOWN below.
             in_doubt.add(row.task_id)
-        results.append(Result(item.ref.attempt_id, Answer.LOST if may_be_repeat else answer))
+            results.append(Result(item.ref.attempt_id, Answer.LOST))
+        else:  # The answer tells of a cancel, because the message `cancel` may arrive after the next step has begun.
+            results.append(Result(item.ref.attempt_id, answer, cancel_requested=row.cancel_requested_at is not None))
         if answer is Answer.RECORDED:
             event = EventType(f"STEP_{item.event.value}")
             ledger.note(row, event=event, data={"attempt": row.attempts, "step": item.name})

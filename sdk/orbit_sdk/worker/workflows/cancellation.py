@@ -1,0 +1,138 @@
+"""Keeps a canceled task from beginning a step, a wait or a child, unless that undoes its work.
+
+Work counts as *undoing* if the task's code has noticed the cancel:
+
+- It begins while `Cancelled` is being handled, in an `except` or `finally` block. A loop that ignores the exception has
+  left that block when it comes to its next step, so it is refused again.
+- Its branch has found `ctx.cancelled` to be true.
+- It is inside a step or an asyncio task that began in one of these ways.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from orbit_sdk.worker.outcomes import Cancelled
+
+REQUESTED: Final = "REQUESTED"
+
+# Both hold a `Cancellation`, not a flag, because a thread of a pool keeps its context from one attempt to the next.
+_undoing: ContextVar[Cancellation | None] = ContextVar("orbit_undoing", default=None)
+_of_coroutine: ContextVar[Cancellation | None] = ContextVar("orbit_cancellation", default=None)
+
+
+class Cancellation:
+    """What one attempt knows about a cancel of its task, and what it has done since."""
+
+    def __init__(self) -> None:
+        self.is_requested = False
+        self.has_refused = False
+        self.has_undone = False
+
+    def check_for_caller(self) -> CancelCheck:
+        """Return the check for an operation that the task's code is calling now. It may begin in another branch."""
+        return CancelCheck(self, is_undo=self._is_caller_undoing())
+
+    def notice(self) -> None:
+        """Note that the caller has asked whether the task was canceled. If it was, what follows is undoing."""
+        if self.is_requested:
+            _undoing.set(self)
+
+    def raise_if_ignored(self) -> None:
+        """Raise Cancelled for a task that returns after work was refused. Its result would claim that work."""
+        if self.has_refused and not self.has_undone:
+            raise Cancelled(REQUESTED)
+
+    @contextmanager
+    def in_event_loop(self) -> Iterator[None]:
+        """During the block, let the asyncio tasks that undoing code creates undo too."""
+        loop = asyncio.get_running_loop()
+        factory = loop.get_task_factory()
+        if not isinstance(factory, _TaskFactory):
+            loop.set_task_factory(_TaskFactory(factory))
+        reset_token = _of_coroutine.set(self)
+        try:
+            yield
+        finally:
+            _of_coroutine.reset(reset_token)
+
+    def _is_caller_undoing(self) -> bool:
+        return self.is_requested and (_undoing.get() is self or _comes_from_cancel(sys.exception()))
+
+
+@dataclass(frozen=True, slots=True)
+class CancelCheck:
+    """Decides whether one operation may begin."""
+
+    cancellation: Cancellation = field(default_factory=Cancellation)
+    is_undo: bool = False
+
+    @property
+    def refuses(self) -> bool:
+        return self.cancellation.is_requested and not self.is_undo
+
+    def before_new_work(self) -> None:
+        """Raise Cancelled if the operation must not begin. Work that an earlier attempt has recorded is not new."""
+        if self.refuses:
+            self.cancellation.has_refused = True
+            raise Cancelled(REQUESTED)
+        if self.is_undo:
+            self.cancellation.has_undone = True
+
+    @contextmanager
+    def inherited(self) -> Iterator[None]:
+        """Pass the decision on to the code in the block. What that code notices does not outlast the block."""
+        reset_token = _undoing.set(self.cancellation if self.is_undo else None)
+        try:
+            yield
+        finally:
+            _undoing.reset(reset_token)
+
+    def scope(self, step: str | None) -> str | None:
+        """Return the series in which the operation's children are numbered. `step` is the step that it is in, if any.
+
+        A replay does not undo, and must not take these children for those that it submits in their place.
+        """
+        return f"{step or ''}\nundo" if self.is_undo else step
+
+
+NO_CANCEL: Final = CancelCheck()
+
+
+@dataclass(frozen=True, slots=True)
+class _TaskFactory:
+    """An event loop's task factory. A new asyncio task inherits context variables, but no exception being handled."""
+
+    previous: Any
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        cancellation = _of_coroutine.get()
+        if cancellation is None or not cancellation.is_requested:
+            return self._create(loop, coroutine, options)
+        with cancellation.check_for_caller().inherited():
+            return self._create(loop, coroutine, options)
+
+    def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any]) -> Any:
+        if self.previous is None:
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return self.previous(loop, coroutine, **options)
+
+
+def _comes_from_cancel(error: BaseException | None) -> bool:
+    """Whether the error says that the task was canceled, or was raised while such an error was being handled."""
+    stops = (Cancelled, asyncio.CancelledError)
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        if isinstance(error, stops) or (isinstance(error, BaseExceptionGroup) and error.subgroup(stops)):
+            return True
+        if isinstance(error, TimeoutError) and isinstance(error.__context__, asyncio.CancelledError):
+            error = error.__context__  # `asyncio.timeout` has raised this one, not Orbit.
+        error = error.__context__
+    return False

@@ -53,8 +53,8 @@ def lost_worker(task: Task) -> str | None:
 def _may_have_lost_attempt(task: Task) -> bool:
     """Whether the task shows a sign of a lost attempt. In two cases, `task.losses` does not count the attempt."""
     # A task with a key or a deadline stays RUNNING after its lease has expired, while its worker still reports it.
-    has_key = any((task.sequence_key, task.resource_key, task.unique_key))
-    keeps_place = task.state == "RUNNING" and (has_key or task.deadline_at is not None)
+    has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
+    keeps_place = task.state == "RUNNING" and (has_time_limit or task.sequence_key is not None)
     # A stopping worker may have given up the attempt, and left the task UNKNOWN or with WORKER_LOST.
     may_be_drained = task.state == "UNKNOWN" or (task.error is not None and task.error.code == "WORKER_LOST")
     return bool(task.losses) or keeps_place or may_be_drained

@@ -15,6 +15,7 @@ from orbit_sdk.errors import InvalidRequest, UnverifiableResponse
 from orbit_sdk.limits import PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
 from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.tasks import Accepted, Receipt, Task
+from orbit_sdk.shared.generated_keys import repeating_task_of
 
 T = TypeVar("T")
 CREATED = (201,)
@@ -65,7 +66,8 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
             raise UnverifiableResponse("the receipt belongs to another idempotency key")
         receipt: Receipt = answer.member("receipt", Receipt)
         task: Task | None = answer.member("task", Task | None)
-        if "queue_id" in requested:
+        # The task that a parent or a workflow has submitted before may be in another queue than its repeat asks for.
+        if "queue_id" in requested and not (receipt.deduplicated and repeating_task_of(key)):
             _checked(receipt, "receipt", {"queue_id": requested["queue_id"]})
         # The status is 200 for a repeated submission and 201 for a new one. The member `task` may be null, but it must
         # be present.

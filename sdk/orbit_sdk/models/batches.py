@@ -12,6 +12,7 @@ from orbit_sdk.encoding.wire import Answer, Refusal, check_key
 from orbit_sdk.errors import BatchItemError, InvalidRequest, UnverifiableResponse
 from orbit_sdk.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.models.tasks import Receipt, SubmitTask
+from orbit_sdk.shared.generated_keys import repeating_task_of
 from orbit_sdk.states import BatchStatus
 
 ENQUEUED_HEADER = "Orbit-Enqueued"  # the current time, then each item's `enqueued_at`, in microseconds since the epoch
@@ -130,7 +131,9 @@ def read_batch(
     for position, (item, queue_id) in enumerate(zip(items, queue_ids, strict=False)):
         if item.index != position:
             raise UnverifiableResponse(f"item {position} has the index {item.index}")
-        if item.receipt is not None and item.receipt.queue_id != queue_id:
+        # The task that a parent or a workflow has submitted before may be in another queue than its repeat asks for.
+        may_have_moved = bool(keys) and repeating_task_of(keys[position]) is not None
+        if item.receipt is not None and item.receipt.queue_id != queue_id and not may_have_moved:
             raise UnverifiableResponse(f"the receipt of item {position} is for a different queue")
     for item, key in zip(items, keys, strict=False):
         if item.idempotency_key not in (None, key):  # an older server sends none

@@ -58,6 +58,19 @@ def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
     return [position for position, task_id in task_ids.items() if task_id in listed_ids]
 
 
+def remaining_parts(
+    gather: str, parent_id: str, task_ids: Sequence[str], *, without: Collection[str]
+) -> dict[str, dict[str, Any]]:
+    """Return the parts, by step name, that list a gather's children except those that must be submitted again."""
+    remaining = {position: task_id for position, task_id in enumerate(task_ids) if task_id not in without}
+    return {part_name(gather, 1): GatherPart(parent_id, "", remaining).encode()} if remaining else {}
+
+
+def is_record_of(gather: str, step: str) -> bool:
+    """Whether the step with this name is the gather's own record, or one of its parts."""
+    return step == gather or re.fullmatch(rf"part \d+ of gather {_digest(gather)}", step) is not None
+
+
 def key_prefix(parent_id: str) -> str:
     """Return the beginning of the idempotency keys of a task's children."""
     return f"child:{parent_id}:"

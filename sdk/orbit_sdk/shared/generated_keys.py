@@ -3,13 +3,20 @@
 The form of a generated key tells the server that no later call will use the same key. A *direct* key belongs to a call
 that was sent straight to Orbit. An *outbox* key has a different form, because a relay can resend its call for as long
 as the outbox entry is pending.
+
+A *workflow* key is the exception. A workflow derives it again in each attempt, and it names the task that began the
+workflow. It stands for the same call whatever the submission contains.
 """
 
+import hashlib
 import re
 import secrets
 
 _DIRECT = "orbit-direct:"
 _OUTBOX = "django:orbit-outbox:"  # Every SDK release treats a key that begins with "django:" as generated.
+_WORKFLOW = "django:orbit-workflow:"
+_WORKFLOW_KEY = re.compile(rf"(?:(?P<label>[0-9a-f-]{{36}}):)?{_WORKFLOW}(?P<task_id>[0-9a-f]{{32}}):[0-9a-f]{{32}}")
+_CHILD_KEY = re.compile(r"child:(?P<task_id>[0-9a-f]{32}):.+")
 _LABEL = "[!-~]{1,85}"  # visible ASCII characters; 85 keeps the whole key within the limit of 128
 _RANDOM = "[A-Za-z0-9_-]{22}"  # the form of `secrets.token_urlsafe(16)`
 
@@ -27,10 +34,29 @@ def new_outbox_key(label: str = "") -> str:
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
 
+def workflow_key(first_task_id: str, call: str) -> str:
+    """Return the key of one call of a workflow. `call` is any text that tells it from the workflow's other calls."""
+    return f"{_WORKFLOW}{first_task_id}:{hashlib.sha256(call.encode(errors='backslashreplace')).hexdigest()[:32]}"
+
+
 def label_of(key: str) -> str | None:
-    """Return the label with which an outbox key begins, if it has one."""
-    found = re.fullmatch(f"({_LABEL}):{_OUTBOX}{_RANDOM}", key)
-    return found[1] if found else None
+    """Return the label with which an outbox key or a workflow key begins, if it has one."""
+    found = re.fullmatch(f"(?P<label>{_LABEL}):{_OUTBOX}{_RANDOM}", key) or _WORKFLOW_KEY.fullmatch(key)
+    return found["label"] if found else None
+
+
+def repeating_task_of(key: str) -> str | None:
+    """Return the ID of the workflow or parent whose attempts and replays repeat this key, if there is one."""
+    found = _WORKFLOW_KEY.fullmatch(key) or _CHILD_KEY.fullmatch(key)
+    return found["task_id"] if found else None
+
+
+def is_generated_key(key: str) -> bool:
+    return is_outbox_key(key) or is_direct_key(key) or is_workflow_key(key)
+
+
+def is_workflow_key(key: str) -> bool:
+    return _WORKFLOW_KEY.fullmatch(key) is not None
 
 
 def is_direct_key(key: str) -> bool:

@@ -95,7 +95,7 @@ class TaskRow:
     cancel_requested: bool = False
     replayed_from: str | None = None  # the ID of the original, if this task is a replay
     replayed_as: str | None = None  # the ID of this task's replay
-    inherits_children: bool = False  # It is a replay that has kept steps of its original.
+    first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
     superseded_by: str | None = None  # the ID of the newer task of its debounce group that replaced it
     dismissed: bool = False  # An operator has removed it from the dead letters.
     sensitive: bool | None = None

@@ -17,12 +17,11 @@ from orbit_sdk import limits
 from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.limits import SIGNAL_PREFIX
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.shared.call_digests import different_options
-from orbit_sdk.shared.gathers import unrecorded_parts
-from orbit_sdk.simulation import shared_keys
+from orbit_sdk.shared.generated_keys import is_workflow_key
+from orbit_sdk.simulation import replays, shared_keys
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.new_tasks import new_task, resubmission_of
 from orbit_sdk.simulation.rows import QueueRow as QueueRow
@@ -169,11 +168,15 @@ class Store:
         call_digest = call_digest_of(submission) if operation == "task.submit" else None
         if (operation, key) in self.records:
             digest, receipt = self.records[operation, key]
-            if digest != digest_of(submission):
+            if digest != digest_of(submission) and not is_workflow_key(key):
                 raise _conflict(receipt, different_options(self._call_digests[operation, key], call_digest))
             return {**receipt, "deduplicated": True}
         self._call_digests[operation, key] = call_digest
         self.require_not_deleted(queue.queue_id)
+        parent = self._parent(document)
+        earlier_child = replays.earlier_child(self.tasks, self.records, parent, key)
+        if parent is not None and earlier_child is not None and not replays.is_submitted_again(earlier_child, parent):
+            return replays.receipt_for_repeat(earlier_child, document)
 
         resumes_sequence = bool(place)
         holder = None if resumes_sequence else self._holder(document)  # the unfinished task with the same unique key
@@ -185,7 +188,7 @@ class Store:
             document,
             submission,
             now=self.now(),
-            parent=self._parent(document),
+            parent=parent,
             replaced=replaced,
             in_outbox=in_outbox,
             default_priority=self.default_priority,
@@ -205,6 +208,9 @@ class Store:
             raise Refused("QUEUE_FULL", message, field="queue_id")
 
         self._insert(task, place)
+        if earlier_child is not None:
+            task.replayed_from, earlier_child.replayed_as = earlier_child.task_id, task.task_id
+            self.move(earlier_child, earlier_child.state, "REPLAYED")
         receipt = {**as_json(task, Receipt), "deduplicated": False}
         if is_canceled:
             self.stop(task)
@@ -559,15 +565,8 @@ class Store:
         replay.tags = source.tags
         source.replayed_as = replay.task_id
         if with_steps:
-            task_ids_by_key = {
-                key: receipt["task_id"]
-                for (operation, key), (_digest, receipt) in self.records.items()
-                if operation == "task.submit"
-            }
-            # A `ctx.gather` may have submitted children without recording them as steps. Those steps are added.
-            unrecorded = unrecorded_parts(source.task_id, task_ids_by_key, source.steps, source.steps.get)
-            replay.steps = source.steps | unrecorded
-            replay.inherits_children = any(not name.startswith(SIGNAL_PREFIX) for name in replay.steps)
+            replay.first_task_id = source.first_task_id or source.task_id
+            replay.steps = replays.inherited_steps(self.tasks, self.records, source)
         parent = self.tasks.get(source.parent_task_id or "")
         if parent is not None and parent.state not in ENDS:
             replay.parent_task_id = parent.task_id

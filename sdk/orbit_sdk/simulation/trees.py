@@ -43,7 +43,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool) -> int:
 def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
     """Return the children of a replay's originals. A replay inherits them if it has kept its original's steps."""
     found: list[TaskRow] = []
-    while task.replayed_from and task.inherits_children:
+    while task.replayed_from and task.first_task_id:
         task = store.tasks[task.replayed_from]
         found += _children_and_replays(store, task)
     return found

@@ -28,6 +28,7 @@ class OfferedTask:
     parent_task_id: str | None = None
     tags: Sequence[str] = ()
     origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task
+    first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
     sensitive: bool = False  # The payload must not appear in logs or errors.
     repeatable: bool = False  # It was submitted with the retry mode SAFE. Servers before 1.8.0 do not say so.

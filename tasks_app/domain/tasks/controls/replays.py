@@ -116,7 +116,11 @@ def replay(
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
 
     def inherit(tx: Tx, task: TaskView) -> None:
-        """Gives the new task the original's steps, signals and parent."""
+        """Gives the new task the original's steps, signals, children and parent."""
+        if steps:
+            is_corrected = source.is_corrected or edits != NO_EDITS
+            continued = {"first_task_id": source.first_task_id or source_id, "is_corrected": is_corrected or None}
+            Task.objects.filter(task_id=task.task_id).update(**continued)
         if steps_status != Steps.NONE:
             copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
         _inherit_parent(tx, source_id, task.task_id)

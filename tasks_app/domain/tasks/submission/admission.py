@@ -24,7 +24,7 @@ from tasks_app.domain.tasks.ordering import stopping
 from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.records import idempotency_locks
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
-from tasks_app.domain.tasks.submission import duplicates, sequence_places
+from tasks_app.domain.tasks.submission import duplicates, inherited_children, sequence_places
 from tasks_app.domain.tasks.submission.debounce_groups import DebounceGroups, lock_debounce_groups
 from tasks_app.domain.tasks.submission.sequence_room import SequenceRoom
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
@@ -132,6 +132,8 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         if accepted.has_joined:
             snapshot.unique_keys.joined[submission.key] = submission, accepted.receipt
         elif accepted.task is not None:
+            if accepted.after_insert is not None:
+                submission = replace(submission, after_insert=accepted.after_insert)
             proposed = NewTask(submission, accepted.task, accepted.canceled_by)
             new = _note_new_task(tx, snapshot, proposed, accepted.receipt, added_by_queue)
             if new is None:  # It fits only if the earlier candidates do not commit, so a later call decides.
@@ -203,6 +205,9 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), debounce_group))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
+    inherited = inherited_children.match(tx, snapshot.principal, parent, submission)
+    if inherited.receipt is not None:
+        return Accepted(inherited.receipt, task=None)
     sequence_places.require_other_key_than_ancestors(request, parent)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, debounce_group)
@@ -220,7 +225,8 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     adds_unfinished_task = debounce_group is None and canceled_by is None and not NewTask(submission, task).has_expired
     if adds_unfinished_task and not submission.ignores_quotas:
         _raise_if_error(_quota_error(snapshot, submission))
-    return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
+    receipt = Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False)
+    return Accepted(receipt, task, canceled_by, after_insert=inherited.link)
 
 
 def _delayed_for_stopping_task(tx: Tx, snapshot: Snapshot, request: SubmitRequest, task: TaskView) -> TaskView:

@@ -22,7 +22,7 @@ from tasks_app.rules import submission_request
 from tasks_app.rules.priority_levels import earlier_levels
 from tasks_app.shared.call_digests import different_options
 from tasks_app.shared.derived_keys import is_derived
-from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
+from tasks_app.shared.generated_keys import is_generated_key, is_workflow_key
 from tasks_app.states import Action, Policy
 
 INSERT_COLUMNS: Final = (*RECORD_COLUMNS, "call_digest")
@@ -55,10 +55,13 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
     - Another release of the SDK derives a different unique key from the same arguments.
     - The request has no priority. Its digest then depends on the namespace's priority policy, which has changed.
     - A parent has chosen another priority for its child, because that policy has changed.
+    - A workflow repeats a call, whose key alone says which call it is.
     """
     request = submission.request
     digest = submission.digest
     recorded = bytes(record.digest)
+    if is_workflow_key(submission.key):
+        return recorded
     # A derived unique key is one that the SDK has computed from the arguments. Try the first request's key instead.
     if digest != recorded and is_derived(request.unique_key):
         (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
@@ -91,7 +94,7 @@ def call_digest_of(submission: Submission, policy: Policy) -> str | None:
     """
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
-    if is_outbox_key(submission.key) or is_direct_key(submission.key):  # The SDK has generated the key.
+    if is_generated_key(submission.key):
         return None
     return submission_request.call_digest(submission.request, policy)
 

@@ -95,6 +95,7 @@ class Accepted:
     task: TaskView | None
     canceled_by: Order | None = None  # the standing cancel, or the cancel of its parent's tree, that covers the task
     has_joined: bool = False  # the idempotency key is new, and the receipt is that of the unique key's holder
+    after_insert: Callable[[Tx, TaskView], None] | None = None  # replaces the submission's hook of that name
 
 
 Outcome = Accepted | OrbitError

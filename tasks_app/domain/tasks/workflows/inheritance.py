@@ -10,22 +10,30 @@ waits for them.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django.db.models import Subquery
+from django.db.models import Q, Subquery
 
 from tasks_app import errors, ids
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.queries.replay_order import in_batches
 from tasks_app.domain.tasks.workflows import step_records, steps
+from tasks_app.domain.tasks.workflows.children import is_flow
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import to_datetime
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import IdempotencyRecord, Operation, Step, Task
 from tasks_app.shared import gathers
-from tasks_app.states import Steps, StepState
+from tasks_app.states import Steps, StepState, TaskState
+
+# The children that a replay of their parent submits again. A superseded child has left its work to a later call.
+NEVER_STARTED: Final = Q(
+    state__in=[TaskState.CANCELED, TaskState.EXPIRED], attempts=0, superseded_by=None, replayed_as=None
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,17 +175,44 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
 
     # A *part* lists some of a gather's children, and is stored as a record's result. `parts` has them by record name.
     parts = gathers.unrecorded_parts(task_id, children, results, parsed_result)
+    return _unsaved_parts(parts, first_number=max((step.number for step in recorded), default=0) + 1)
+
+
+def _unsaved_parts(parts: Mapping[str, object], first_number: int) -> list[Step]:
     texts = {name: json.dumps(part, separators=(",", ":")) for name, part in parts.items()}
-    first_number = max((step.number for step in recorded), default=0) + 1
     return [
         Step(name=name, number=number, state=StepState.DONE, result=text, size=steps.result_bytes(text))
         for number, (name, text) in enumerate(texts.items(), first_number)
     ]
 
 
+def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[Step]:
+    """Returns the inherited records, with each gather reopened whose children were canceled together with the task.
+
+    Such a gather becomes a part that lacks the children that never started, so the replay submits them again.
+    """
+    inherited = records.inherited(edits)
+    waiting = [entry for entry in step_records.decode(inherited) if entry.kind is Kind.GATHER and entry.last is None]
+    canceled = Task.objects.filter(pk=source_id, state=TaskState.CANCELED).only("namespace_id")
+    source = canceled.first() if waiting else None
+    if source is None or is_flow(source.namespace_id, source_id):
+        return inherited
+    for gather in waiting:
+        never_started: set[str] = set()
+        for child_ids in in_batches(gather.child_ids):
+            never_started.update(with_ids(Task, child_ids).filter(NEVER_STARTED).values_list("pk", flat=True))
+        if not never_started:
+            continue
+        name, number = gather.first.name, gather.first.number
+        inherited = [step for step in inherited if not gathers.is_record_of(name, step.name)]
+        parts = gathers.remaining_parts(name, gather.parent_id or source_id, gather.child_ids, without=never_started)
+        inherited += _unsaved_parts(parts, number)
+    return sorted(inherited, key=lambda step: step.number)
+
+
 def replay_steps_status(source_id: str, edits: Edits) -> Steps:
     """Returns the replay's `steps` column, which says whether it has recorded steps, only signals, or neither."""
-    states = {step.state for step in Records(source_id).inherited(edits)}
+    states = {step.state for step in _records_for_replay(source_id, Records(source_id), edits)}
     if edits.signal is not None and edits.signal.payload is not None:
         states.add(StepState.SIGNAL)
     return steps.status_of(states)
@@ -186,8 +221,8 @@ def replay_steps_status(source_id: str, edits: Edits) -> Steps:
 def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: Edits, actor: Actor) -> None:
     """Stores the inherited records and the corrected signal. Raises FailedPrecondition if they exceed the limit."""
     records = Records(source_id)
-    copies = records.inherited(edits)
-    if records.unsaved:
+    copies = _records_for_replay(source_id, records, edits)
+    if any(not step.step_id for step in copies):  # These were not counted toward the original's limits.
         _require_room_in_frame(copies, "steps")
     if edits.signal is not None and edits.signal.payload is not None:
         name, payload = SIGNAL_PREFIX + edits.signal.name, edits.signal.payload

@@ -78,7 +78,7 @@ def test_a_unique_key_stays_while_an_earlier_task_is_stopping(tenant: Tenant, in
     cancel(tenant, stopping := run_one(tenant))
     cancel(tenant, submit(tenant, unique_key="k"))
     in_days(1, prune)
-    assert count("orbit_unique_key") == 1
+    assert count("orbit_unique_key") == 2  # the key's row, and the loan that names the stopping task
     in_days(1 / 86_400)  # Its lease is still valid then.
     finish(stopping)
     in_days(1, prune)

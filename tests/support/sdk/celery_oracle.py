@@ -26,6 +26,7 @@ EMAIL_FILE_PATH = os.environ.get("JOURNAL", ".") + "/mail"
 CELERY_EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
 CELERY_ACCEPT_CONTENT = ["json", "pickle", "text/x-reversed"]
 CELERY_RESULT_EXTENDED = True
+CELERY_BROKER_TRANSPORT_OPTIONS = {"queue_order_strategy": "round_robin"}  # Redis's default
 CELERY_TASK_QUEUES = {"celery": {}, "other": {"routing_key": "other"}}
 """
 COMMAND = ("-m", "celery", "-A", "jobs", "worker", "--without-mingle", "--without-gossip")

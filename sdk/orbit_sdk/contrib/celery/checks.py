@@ -21,6 +21,7 @@ from orbit_sdk.contrib.celery.installation import BACKEND_ADVICE, CONTROL
 from orbit_sdk.contrib.celery.internals import all_apps, library_problems
 from orbit_sdk.contrib.celery.options import NAMES, options_of
 from orbit_sdk.contrib.celery.package_checks import check_packages
+from orbit_sdk.contrib.celery.priorities import check_order
 from orbit_sdk.contrib.celery.project import (
     CHOICE_ADVICE,
     all_tasks,
@@ -30,7 +31,6 @@ from orbit_sdk.contrib.celery.project import (
     orbit_backend,
     unclear_choice,
 )
-from orbit_sdk.contrib.celery.sending import priority_order
 from orbit_sdk.contrib.celery.tenants import tenant_headers
 from orbit_sdk.contrib.celery.transport import EXCHANGE_TYPES
 from orbit_sdk.contrib.celery.worker import bootsteps
@@ -204,7 +204,7 @@ def _check_app(app: Celery) -> Iterator[CheckMessage]:
     """Check the app's transport options, result backend, settings, exchanges, bootsteps and control class."""
     # Each call reads one of the transport options, and raises ConfigError if it is invalid.
     try:
-        priority_order(app)
+        check_order(app)
         tenant_headers(app)
     except ConfigError as error:
         yield _error("E007", str(error))

@@ -12,11 +12,16 @@ from django.core.checks import Warning
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import reads_from_orbit, uses_orbit
+from orbit_sdk.contrib.celery.priorities import REDIS_PRIORITY_OPTIONS
 from orbit_sdk.contrib.celery.project import configured_queues
 
 _WORKER, _BROKER, _EVENTS, _SIGNALS = (f"orbit_celery.W00{number}" for number in (2, 3, 4, 5))
 _USES_DATABASE = "Remove it. Messages go to your database, through the connection in DATABASES."
-_HAS_PRIORITIES = "Remove it. Every queue has the priorities 0 to 9."
+_HAS_PRIORITIES = (
+    "Remove it, and set priority_order to 'rabbitmq' or 'redis' in broker_transport_options. "
+    "Every queue has the priorities 0 to 9."
+)
+_HAS_REDIS_ORDER = "Remove it, and set priority_order to 'redis' there to keep the order of your priorities."
 _HAS_OWN_LIMITS = "Use a task's `expires`, or `manage.py orbit_cli queue limits`."
 _HAS_NO_EVENTS = "Remove it, and monitor tasks with Orbit's admin site, /metrics or webhooks."
 
@@ -73,7 +78,8 @@ def _check_settings(app: Celery) -> Iterator[Warning]:
         yield _ignored("Celery's setting broker_read_url", _BROKER, _USES_DATABASE)
     for name in app.conf.broker_transport_options:
         if name not in ("priority_order", "tenant_headers"):
-            yield _ignored(f"{name!r} in broker_transport_options", _BROKER, _USES_DATABASE)
+            hint = _HAS_REDIS_ORDER if name in REDIS_PRIORITY_OPTIONS else _USES_DATABASE
+            yield _ignored(f"{name!r} in broker_transport_options", _BROKER, hint)
 
 
 def _first_matching_pattern(setting: str) -> str:

@@ -167,13 +167,13 @@ def declared_queues(app: Celery) -> set[str]:
         app.conf.task_default_queue,
         *(queue for queue in configured_queues(app) if not isinstance(queue, Broadcast)),
         *(getattr(task, "queue", None) for task in all_tasks(app).values()),
-        *(route.get("queue") if isinstance(route, Mapping) else route for route in _static_routes(app)),
+        *(route.get("queue") if isinstance(route, Mapping) else route for route in static_routes(app)),
         *((entry.get("options") or {}).get("queue") for entry in app.conf.beat_schedule.values()),
     ]
     return {str(getattr(queue, "name", queue)) for queue in queues_or_names if queue}
 
 
-def _static_routes(app: Celery) -> Iterator[object]:
+def static_routes(app: Celery) -> Iterator[object]:
     """Yield the routes that `task_routes` gives as data, and leave out routing functions."""
     setting = app.conf.task_routes
     routers = setting if isinstance(setting, list | tuple) else [setting]

@@ -8,13 +8,12 @@ defers those messages through `holding`, and calls `write` later, in the transac
 """
 
 import json
-import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 
 from celery import Celery
 from django.db import transaction
@@ -24,24 +23,20 @@ from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.celery.options import submission_options
+from orbit_sdk.contrib.celery.priorities import orbit_level
 from orbit_sdk.contrib.celery.project import celery_app, find_task, orbit_backend, warn_about_choice
 from orbit_sdk.contrib.celery.reconnection import reconnecting
 from orbit_sdk.contrib.celery.secrecy import classified, masking_errors_of
 from orbit_sdk.contrib.celery.threads import outside_event_loop
 from orbit_sdk.contrib.celery.transactions import note_sent
-from orbit_sdk.contrib.django.defining.priorities import orbit_priority
 from orbit_sdk.contrib.django.defining.tenants import Scope
 from orbit_sdk.contrib.django.outbox import batches, entries
 from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import AGED_PRIORITY_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_outbox_key
-from orbit_sdk.states import Policy
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 
-_log = logging.getLogger("orbit_sdk.celery")
 # A job of the worker, the *follower*, compares each delivery with Orbit's task. It first does so after this time.
 FIRST_CHECK_SECONDS = 60.0
 
@@ -148,7 +143,7 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
         handler=message.task_name,
         handler_version=VERSION,
         payload=message.as_payload(reference_of(key)),
-        priority=_orbit_level(app, message.properties["priority"]),
+        priority=orbit_level(app, message.properties["priority"]),
         available_at=message.eta(app.timezone),
         sensitive=message.secrecy == Secrecy.SENSITIVE,
     )
@@ -163,55 +158,3 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
     check_submission(submission)
     # If a header names one of the project's tenants, the unique key is made specific to that tenant.
     return tenants.within_tenant(submission, message, app)
-
-
-def priority_order(app: Celery) -> str | None:
-    """Return the broker whose order of priorities the project expects, if it has said so. Raises ConfigError."""
-    order: str | None = app.conf.broker_transport_options.get("priority_order")
-    if order not in (None, "redis", "rabbitmq"):
-        raise ConfigError(f"broker_transport_options: priority_order must be 'redis' or 'rabbitmq', not {order!r}")
-    return order
-
-
-def _orbit_level(app: Celery, priority: int | str) -> int:
-    """Convert Celery's priority to Orbit's, and warn once about each way in which the order may surprise."""
-    try:
-        level = max(0, min(int(priority), AGED_PRIORITY_MAX))  # 0 to 9
-    except (TypeError, ValueError):
-        raise ConfigError(f"priority must be an integer, not {priority!r}") from None
-    order = priority_order(app)
-    # Under the policy AGED, a task gains priority as it waits, whereas under STRICT the higher level always goes first.
-    if level and orbit_backend().known_policy() is Policy.AGED:
-        _warn_about_aging()
-    if order == "redis":  # Redis runs small numbers first, and Orbit runs large ones first.
-        return AGED_PRIORITY_MAX - level
-    if level and order is None:
-        _warn_about_order()
-    if int(priority) > AGED_PRIORITY_MAX:
-        _warn_about_range()
-    # A call without a priority has Celery's priority 0. It gets the level of a Django task without a priority, which
-    # is 1 under the policy AGED.
-    return level or orbit_priority(0, orbit_backend().known_policy())
-
-
-@cache
-def _warn_about_aging() -> None:
-    _log.warning(
-        "Under the policy AGED, a priority level counts as only 30 seconds of waiting, so an urgent task stays behind "
-        'an older backlog. For a broker\'s order, set OPTIONS["POLICY"] in TASKS to "STRICT", stop all workers, and '
-        "run `manage.py orbit_server orbit_namespace set-policy django production STRICT`. If your application and "
-        "namespace have other names, use those."
-    )
-
-
-@cache
-def _warn_about_range() -> None:
-    _log.warning("Orbit treats every priority above 9 as 9. Use the numbers 0 to 9 to keep their order.")
-
-
-@cache
-def _warn_about_order() -> None:
-    _log.warning(
-        "Orbit runs larger priorities first, like RabbitMQ and unlike Redis. Set priority_order in "
-        "broker_transport_options to 'rabbitmq' to confirm that, or to 'redis' to reverse it."
-    )

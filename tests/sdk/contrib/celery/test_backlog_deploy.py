@@ -11,6 +11,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.processes, pytest.mark.timeout(600)]
 SETTINGS = """
+CELERY_BROKER_TRANSPORT_OPTIONS = {"priority_order": "rabbitmq"}
 TASKS["default"]["QUEUES"] = ["default", "mail"]
 if "DEPLOYED" not in os.environ:
     OPTIONS |= {"POLICY": "AGED", "QUEUE_LIMITS": {"mail": {"max_running": 7}, "default": {"max_running": 0}}}

@@ -59,6 +59,9 @@ def run(project, *arguments):
         ("task={'orbit': {'reconcile': 'jobs.missing'}}", "E005", "reconcile"),
         ("task={'rate_limit': '1/day'}", "E006", "1/day"),
         ("broker_transport_options={'priority_order': 'up'}", "E007", "priority_order"),
+        ("task={'priority': 3}", "E007", "priority_order"),
+        ("task_default_priority=5", "E007", "priority_order"),
+        ("task_routes={'one': {'priority': 3}}", "E007", "priority_order"),
         ("result_backend='rpc://'", "E010", "django-celery-results"),
         ("task_protocol=1", "E011", "task_protocol"),
         ("task_queues=[Broadcast('everyone')]", "E012", "everyone"),
@@ -77,6 +80,8 @@ def run(project, *arguments):
         ("broker_password='secret'", "W003", "broker_password"),
         (f"broker_read_url='{OTHER_BROKER}'", "W003", "broker_read_url"),
         ("broker_transport_options={'visibility_timeout': 1}", "W003", "visibility_timeout"),
+        ("broker_transport_options={'priority_steps': [0, 9]}", "W003", "priority_order to 'redis'"),
+        ("task_queue_max_priority=9", "W003", "priority_order to 'rabbitmq'"),
         ("task_queues=[Queue('q', queue_arguments={'x-message-ttl': 1})]", "W003", "x-message-ttl"),
         ("task_send_sent_event=True", "W004", "task_send_sent_event"),
         ("worker_send_task_events=True", "W004", "worker_send_task_events"),
@@ -208,9 +213,34 @@ def test_annotations_change_only_the_options_that_they_name(web):
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize(("order", "levels"), [(None, [0, 3, 9]), ("rabbitmq", [0, 3, 9]), ("redis", [9, 6, 0])])
+@pytest.mark.parametrize(("order", "levels"), [("rabbitmq", [0, 3, 9]), ("redis", [9, 6, 0])])
 def test_priorities_follow_the_chosen_order(web, order, levels):
     assert web(f"[level(one, {order!r}) for one in (None, 3, 200)]") == levels
+
+
+@pytest.mark.parametrize(
+    ("given", "level"),
+    [
+        ("broker_transport_options={'queue_order_strategy': 'priority'}", 7),
+        ("broker_transport_options={'priority_steps': [0, 3, 6, 9]}", 7),
+        ("broker_read_url='rediss://localhost'", 7),
+        ("task_queue_max_priority=10", 2),
+        ("task_queues=[Queue('celery', queue_arguments={'x-max-priority': 9})]", 2),
+        ("task_queues=[Queue('celery', max_priority=9)]", 2),
+        ("task_queue_max_priority=10, broker_transport_options={'priority_order': 'redis'}", 7),
+    ],
+)
+def test_the_order_of_priorities_is_inferred_from_the_settings(web, given, level):
+    assert web(f"level_with(2, {given})") == level
+
+
+@pytest.mark.parametrize(
+    "given", ["", "task_queue_max_priority=9, broker_transport_options={'visibility_timeout': 60}"]
+)
+def test_a_priority_is_refused_while_its_order_is_unclear(web, given):
+    assert "priority_order" in str(web(f"level_with(2, {given})"))
+    assert web("counts()") == [0, 0]
+    assert web(f"level_with(None, {given})") == 0
 
 
 @pytest.mark.smoke

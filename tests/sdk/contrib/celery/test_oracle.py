@@ -143,8 +143,8 @@ def test_the_canvas_agrees_with_results_in_redis(with_redis, scenario):
     assert_agreement(with_redis, scenario)
 
 
-def test_the_smallest_priority_runs_first_on_redis_and_the_largest_on_orbit(with_redis):
-    assert [min(zip(report["starts"], (3, 9, 1), strict=True))[1] for report in with_redis] == [1, 9]
+def test_the_smallest_priority_runs_first_on_redis_and_after_the_move_to_orbit(with_redis):
+    assert [min(zip(report["starts"], (3, 9, 1), strict=True))[1] for report in with_redis] == [1, 1]
 
 
 def test_only_orbit_counts_the_starts_of_another_worker_for_a_rate_limit(with_redis):

@@ -127,6 +127,11 @@ def level(priority, order):
         return sent(echo.apply_async([1], priority=priority))[0]["priority"]
 
 
+def level_with(priority, **conf):
+    with mock.patch.dict(app.conf.changes, {f"CELERY_{name.upper()}": value for name, value in conf.items()}):
+        return sent(echo.apply_async([1], priority=priority))[0]["priority"]
+
+
 def add_workers():
     description = json.dumps({"queues": ["celery"], "tasks": ["one"], "concurrency": 2})
     for host in "ab":

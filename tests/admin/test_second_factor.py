@@ -73,3 +73,13 @@ def test_guessing_the_code_closes_the_door(user: User, written: str):
 def test_a_lost_authenticator_is_taken_off(user: User, written: str):
     call_command("orbit_operator", "no-second-factor", user.username)
     assert log_in().status_code == 302
+
+
+def test_a_second_factor_ends_the_sessions_that_a_password_opened(user: User, tmp_path: Path):
+    own, other = Client(), Client()
+    own.force_login(user)
+    other.force_login(User.objects.create_user("off-duty", is_staff=True))
+
+    call_command("orbit_operator", "second-factor", user.username, "--output", str(tmp_path / "factor"))
+
+    assert [client.get("/admin/password_change/").status_code for client in (own, other)] == [302, 200]

@@ -6,6 +6,9 @@ django-otp keeps the secrets, refuses a code that was used, and slows down guess
 
 from typing import Any, Final
 
+from django.contrib.auth import SESSION_KEY
+from django.contrib.sessions.models import Session
+from django.utils import timezone
 from django_otp import verify_token
 from django_otp.plugins.otp_static.models import StaticDevice, StaticToken
 from django_otp.plugins.otp_totp.models import TOTPDevice
@@ -34,6 +37,7 @@ def enable(user: Any, *, actor: Actor) -> tuple[str, list[str]]:
 
     def run(tx: Tx) -> tuple[str, list[str]]:
         _delete_devices(user)
+        _end_sessions(user)
         device = TOTPDevice.objects.create(user=user, name="authenticator", digits=_DIGITS)
         spare = StaticDevice.objects.create(user=user, name="spare codes")
         codes = [StaticToken.random_token() for _ in range(SPARE_CODES)]
@@ -55,6 +59,13 @@ def disable(user: Any, *, actor: Actor) -> bool:
         return True
 
     return run_transaction(run)
+
+
+def _end_sessions(user: Any) -> None:
+    """Logs the user out everywhere, because whoever has a session may lack the new factor."""
+    live = Session.objects.filter(expire_date__gt=timezone.now())
+    keys = [session.pk for session in live if session.get_decoded().get(SESSION_KEY) == str(user.pk)]
+    Session.objects.filter(pk__in=keys).delete()
 
 
 def _delete_devices(user: Any) -> bool:

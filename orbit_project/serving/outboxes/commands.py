@@ -20,13 +20,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_project.serving.outboxes.schedules import apply_change
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
+from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay, cancel_of
 from tasks_app.domain.tasks.queries import reads
 from tasks_app.domain.tasks.records import references
 from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, accept_some
 from tasks_app.domain.tasks.workflows import signals
-from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
+from tasks_app.domain.tasks.workflows.trees import cancel_task
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import (
@@ -42,12 +42,12 @@ from tasks_app.errors import (
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.outbox import commands, schedules, too_old
-from tasks_app.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest, RoundDelivery
+from tasks_app.shared.outbox.bulk_cancels import CancelAnswer, RoundDelivery
 from tasks_app.shared.outbox.commands import Command
 from tasks_app.shared.outbox.due_commands import IS_DUE
 from tasks_app.shared.outbox.erasures import DUE_ERASURES, Database, erase_due
 from tasks_app.shared.outbox.table import COMMAND_TABLE
-from tasks_app.shared.outbox.tree_cancels import is_tree, reason_in
+from tasks_app.shared.outbox.tree_cancels import CancelRequest
 from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
 
@@ -203,13 +203,8 @@ class _Delivery(RoundDelivery[None]):
         except IdempotencyConflict:
             raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
 
-    def _cancel(self, task_id: str, payload: str) -> None:
-        """Cancel a task. `payload` is the reason as JSON, or an object that asks to cancel the descendants too."""
-        if is_tree(payload):
-            cancel = Cancel(SYSTEM, reason_in(payload), Scope.TREE)
-        else:
-            cancel = Cancel(SYSTEM, json.loads(payload), Scope.TASK)
-        cancel_task(self._principal, task_id, cancel)
+    def _cancel(self, task_id: str, request: CancelRequest) -> None:
+        cancel_task(self._principal, task_id, cancel_of(request, SYSTEM))
 
     # The base class raises errors of the server's own classes through these three methods.
 

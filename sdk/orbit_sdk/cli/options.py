@@ -37,8 +37,14 @@ Key = Annotated[str, Option(help="Idempotency key.")]
 Queue = Annotated[str | None, Option(help="Queue name or ID.")]
 QueueName = Annotated[str, Argument(metavar="QUEUE", help="Queue name or ID.")]
 FairnessKeyFilter = Annotated[str | None, Option(help="Only tasks with this fairness key.")]
-Tree = Annotated[
-    bool, Option("--tree", help="Like --children, but also cancel their replays and children that are submitted later.")
+Children = Annotated[
+    bool | None,
+    Option(
+        "--children/--no-children",
+        "--tree/--no-tree",
+        help="Whether to also cancel the descendants, as it does by default.",
+        show_default=False,
+    ),
 ]
 TagFilter = Annotated[list[str] | None, Option("--tag", help="Only tasks with this tag.")]  # Read it with `one_tag`.
 Limit = Annotated[int, Option(min=1, max=200)]

@@ -25,7 +25,7 @@ def cancel_all_pages(document: Mapping[str, Any]) -> Script[CancelResult]:
         canceled=sum(page.canceled for page in pages),
         cancel_requested=sum(page.cancel_requested for page in pages),
         skipped=sum(page.skipped for page in pages),
-        refused=tuple(task_id for page in pages for task_id in page.refused),
+        refused=tuple(dict.fromkeys(task_id for page in pages for task_id in page.refused)),
         children_canceled=sum(page.children_canceled for page in pages),
         created_to=pages[0].created_to,
     )

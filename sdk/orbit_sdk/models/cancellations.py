@@ -14,7 +14,7 @@ class CancelResult(Model):
     matched: int
     canceled: int
     cancel_requested: int  #: running tasks whose workers were asked to stop
-    skipped: int  #: tasks that finished, or otherwise stopped matching, before their turn
-    refused: tuple[Id, ...]  #: tasks left unchanged because a descendant's queue is outside the credential's scope
+    skipped: int  #: tasks that stopped matching before their turn, or that were spared
+    refused: tuple[Id, ...]  #: descendants left unchanged because their queues are outside the credential's scope
     children_canceled: int
     created_to: datetime  #: tasks accepted at or after this time were not included

@@ -330,6 +330,7 @@ class Task(TaskSummary):
     waiting: Waiting | None = None
     retry: Mapping[str, Any] = field(default_factory=dict)
     contents_hidden: bool = False
+    refused: tuple[str, ...] = ()  #: in the result of a cancel: the descendants outside the credential's scope
 
 
 @dataclass(frozen=True)

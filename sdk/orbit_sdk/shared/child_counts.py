@@ -35,6 +35,7 @@ def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> d
 
     The table `orbit_child` links a parent to its children. A child's replay gets such a link only if the parent was
     still unfinished. So the count ignores the links to replays, and finds every replay through its original instead.
+    The children that retention has deleted are counted in `orbit_pruned_children`.
     """
     columns = "t.state, t.replayed_as, COUNT(*)"
     tasks = f"{table_prefix}orbit_task t"
@@ -59,6 +60,9 @@ def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> d
         batch, unread_replays = unread_replays[:_IDS_PER_QUERY], unread_replays[_IDS_PER_QUERY:]
         # A replay may have been replayed too.
         unread_replays += count_tasks(f"{tasks} WHERE t.task_id IN ({', '.join(['%s'] * len(batch))})", batch)
+    pruned = f"SELECT succeeded, failed FROM {table_prefix}orbit_pruned_children c WHERE {of_parents}"
+    for succeeded, failed in select(pruned, parent_ids):
+        states.update(SUCCEEDED=int(succeeded), FAILED=int(failed))
     return by_outcome(states)
 
 

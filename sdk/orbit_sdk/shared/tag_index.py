@@ -163,3 +163,17 @@ def ids_query(
 
 def _placeholders(values: Collection[object]) -> str:
     return ", ".join(["%s"] * len(values))
+
+
+def shared_tasks_sql(namespace_id: str, table_prefix: str = "") -> str:
+    """Return SQL for the ID and the parent of each unfinished task that does the work of a call with a tag.
+
+    A debounced or unique task has only the tags of one of its calls. `namespace_id` is SQL. Its parameters come first,
+    and then the tag.
+    """
+    return (
+        f"SELECT DISTINCT t.task_id, t.parent_task_id FROM {table_prefix}orbit_merged_call c"
+        f" JOIN {table_prefix}orbit_merge m ON m.merge_id = c.merge_id"
+        f" JOIN {table_prefix}orbit_task t ON t.task_id = m.task_id"
+        f" WHERE c.namespace_id = {namespace_id} AND c.tag = %s AND NOT c.is_withdrawn AND t.finished_at IS NULL"
+    )

@@ -12,9 +12,10 @@ from typing import Any
 
 from orbit_sdk.models.batches import ENQUEUED_HEADER
 from orbit_sdk.shared.follow_up_keys import cause_in
+from orbit_sdk.simulation.merges import Calls, withdraw
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused
-from orbit_sdk.simulation.trees import cancel_descendants, cancel_tree
+from orbit_sdk.simulation.trees import cancel_descendants, cancel_tree, is_spared, stop
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
@@ -33,16 +34,21 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     cancelable = [task for task in matching if task.state in _CANCELABLE]
     to_cancel = _without_follow_ups(store, cancelable, document)
     is_dry_run = document.get("dry_run")
-    stopped_tasks = [] if is_dry_run else to_cancel
+    calls = Calls(tags=[document["tag"]] if "tag" in document else (), parent_id=document.get("parent_task_id"))
+    stopped_tasks = []
+    if not is_dry_run:
+        to_cancel = [task for task in to_cancel if not is_spared(store, task, calls)]
+        shared = _shared_tasks(store, document, calls, matching=cancelable)
+        stopped_tasks = to_cancel + shared
     if not is_dry_run and "parent_task_id" not in document:
         store.standing_cancels.append(_standing_cancel(store, document, min(created_to, store.now())))
     children_canceled = 0
     for task in stopped_tasks:
-        store.stop(task)
+        stop(store, task, is_tree=bool(document.get("tree")))
         if document.get("children") or document.get("tree") or _is_flow(task):
-            children_canceled += cancel_descendants(store, task, is_tree=bool(document.get("tree")))
+            children_canceled += cancel_descendants(store, task, is_tree=bool(document.get("tree")), tags=calls.tags)
     return {
-        "matched": len(cancelable),
+        "matched": len({task.task_id for task in cancelable + stopped_tasks}),
         "canceled": sum(task.state is TaskState.CANCELED for task in stopped_tasks),
         "cancel_requested": sum(task.state not in ENDS for task in stopped_tasks),
         "skipped": 0 if is_dry_run else len(cancelable) - len(to_cancel),
@@ -51,6 +57,20 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
         "created_to": created_to.strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "next_cursor": None,
     }
+
+
+def _shared_tasks(
+    store: Store, filters: Mapping[str, Any], calls: Calls, *, matching: Sequence[TaskRow]
+) -> list[TaskRow]:
+    """Withdraw the calls whose work is done by a task with other tags or another parent. Return the unwanted tasks."""
+    if bool(calls.tags) == bool(calls.parent_id):
+        return []
+    other_filters = {name: value for name, value in filters.items() if name != "tag"}
+    matching_ids = {task.task_id for task in matching}
+    shared_ids = {*store.joined_calls, *(task.superseded_by for task in store.tasks.values())} - matching_ids
+    shared = [task for task in store.tasks.values() if task.task_id in shared_ids and _matches(task, other_filters)]
+    cancelable = [task for task in shared if task.state in filters.get("states", _CANCELABLE)]
+    return [task for task in cancelable if not withdraw(store, task, calls)]
 
 
 def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping[str, Any]) -> list[TaskRow]:
@@ -86,7 +106,10 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
         latest = store.with_replays(task.task_id)[-1]
         refusal = None
         if request.get("scope", "TASK") != "TASK":
-            cancel_tree(store, task)
+            try:
+                cancel_tree(store, task, request)
+            except Refused as refused:
+                refusal = str(refused)
         elif latest.state in (*_CANCELABLE, TaskState.CANCELED) or latest.cancel_requested:
             store.stop(latest)
             if _is_flow(latest):

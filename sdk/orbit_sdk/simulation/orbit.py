@@ -308,7 +308,7 @@ class _MemoryTransport:
                     cancel_descendants(store, task, is_tree=False)
                 return _task(store.task(task_id))
             case "POST /v1/tasks/{id}:cancel-tree":
-                return _task(cancel_tree(store, store.task(task_id)))
+                return _task(cancel_tree(store, store.task(task_id), document))
             case "GET /v1/tasks/{id}/child-counts":
                 return {"counts": child_counts(store, store.task(task_id))}
             case "POST /v1/tasks/{id}:run-now":

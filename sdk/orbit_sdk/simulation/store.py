@@ -16,6 +16,7 @@ from typing import Any
 from orbit_sdk import limits
 from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
@@ -83,6 +84,10 @@ class Store:
         # Bulk cancels also apply to calls that were still in an outbox. Each of these functions says whether one of
         # them covers a new task, given its idempotency key and when it was enqueued.
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
+        # By the ID of a unique task: the reference and the tags of each call that has joined it (`merges.py`).
+        self.joined_calls: dict[str, dict[str, tuple[str, ...]]] = {}
+        self.withdrawn_calls: set[str] = set()
+        self.canceled_trees: set[str] = set()  # the tasks whose later children are canceled on arrival
         self.watched_handlers: set[str] = set()  # Workers ask for the failures of these (`failures.py`).
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # the real time and the length of each `advance`
@@ -197,8 +202,10 @@ class Store:
 
         has_expired = task.is_past_deadline(task.created_at)
         is_canceled = enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at)
+        is_canceled |= document.get("parent_task_id") in self.canceled_trees and not document.get("undo")
         if holder is not None and not is_canceled:  # The call adds no task, and gets the holder's original receipt.
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
+            self.joined_calls.setdefault(holder.task_id, {})[reference_of(key)] = submission["tags"]
             self.records[operation, key] = digest_of(submission), receipt
             return receipt
         # A task that replaces another, or that ends at once, does not add to the queue's unfinished tasks.

@@ -2,17 +2,15 @@
 
 Both inherit their public methods from `Controls`, which validates a request and passes it to a `Control`. That is
 `DirectControl`, which calls Orbit at once, or the Django integration's class that can store the request in the outbox.
-
-A chain, group or chord runs as a parent task, the *flow*, whose child tasks are its *parts*.
 """
 
 import asyncio
 import hashlib
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.names import checked_name
@@ -22,19 +20,15 @@ from orbit_sdk.errors import (
     IdempotencyConflict,
     InvalidRequest,
     RevisionConflict,
-    WaitTimeout,
 )
 from orbit_sdk.limits import KIB, SIGNAL_NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
-from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
 T = TypeVar("T")
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
 REASON_LENGTH_MAX = 1000
-# How long a cancel waits for a running flow to stop. Its attempts are short: they only submit parts or read results.
-_FLOW_STOP_SECONDS = 5.0
+_log = logging.getLogger("orbit_sdk.tasks")
 
 
 class Progress(NamedTuple):
@@ -56,12 +50,10 @@ class Refusal(NamedTuple):
 class Control(Protocol):
     """One way to reach a task: directly, or through a Django project's outbox.
 
-    The mixin `Controls` delegates to it. A Django result also calls `cancel_tree`, for `cancel(children=True)`.
+    The mixin `Controls` delegates to it.
     """
 
-    def cancel(self, reason: str | None) -> Task | None: ...
-
-    def cancel_tree(self, reason: str | None) -> Task | None: ...
+    def cancel(self, reason: str | None, *, children: bool | None) -> Task | None: ...
 
     def signal(self, name: str, payload: Any) -> None: ...
 
@@ -86,15 +78,18 @@ class Controls:
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
-    def cancel(self, reason: str | None = None) -> Task | None:
-        """Cancel the task, including the parts of a flow. A running task is asked to stop.
+    def cancel(self, reason: str | None = None, *, children: bool | None = None) -> Task | None:
+        """Cancel the task and all its descendants. A running task is asked to stop.
 
-        An UNKNOWN task will not run again. If the task was replayed, this cancels its latest replay. Returns the task,
-        or None if the request was stored in the outbox for a relay to deliver. Raises FailedPrecondition if the task
-        has finished in another state.
+        An UNKNOWN task will not run again. If the task was replayed, this cancels its latest replay. If this call has
+        joined a unique task, that task continues while another call wants it.
+
+        Returns the task, or None if the request was stored in the outbox for a relay to deliver. Raises
+        FailedPrecondition if the whole job has finished in another state, unless `children` is True. With
+        `children=False`, the descendants continue, except the parts of a chain, group or chord.
         """
-        check_reason(reason)
-        return self._control().cancel(reason)
+        check_cancel(reason, children)
+        return self._control().cancel(reason, children=children)
 
     def signal(self, name: str, payload: Any = None) -> None:
         """Send the signal that the task's `wait_for(name)` waits for. Repeating the same call has no further effect.
@@ -117,9 +112,9 @@ class Controls:
         """The cancels and signals that were stored in the outbox and then refused by Orbit, oldest first."""
         return self._control().refusals()
 
-    async def acancel(self, reason: str | None = None) -> Task | None:
+    async def acancel(self, reason: str | None = None, *, children: bool | None = None) -> Task | None:
         """The async form of `cancel`."""
-        return await self._in_thread(lambda: self.cancel(reason))
+        return await self._in_thread(lambda: self.cancel(reason, children=children))
 
     async def asignal(self, name: str, payload: Any = None) -> None:
         """The async form of `signal`."""
@@ -135,37 +130,31 @@ class Controls:
 
 
 class DirectControl:
-    """Acts on a task that Orbit has accepted. Every refusal is raised."""
+    """Acts on a task that Orbit has accepted. Every refusal is raised.
 
-    def __init__(self, client: OrbitClient, task_id: str) -> None:
+    `call` is the reference of the call that is acting, which may be one of several that share the task.
+    """
+
+    def __init__(self, client: OrbitClient, task_id: str, call: str | None = None) -> None:
         self._client = client
         self._task_id = task_id
+        self._call = call
 
-    def cancel(self, reason: str | None) -> Task:
-        """Cancel the task. If it is a running flow, wait briefly for it to stop, and then cancel it again.
-
-        The second cancel reaches any parts that the flow has submitted before it stopped.
-        """
-        task = self.request_cancel(reason)
-        if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
-            # A task that waits for another one normally causes a warning. This wait is too short to need it.
-            with suppress(WaitTimeout), slot_waits.without_warning():
-                task = self._client.wait_task(task.task_id, timeout=_FLOW_STOP_SECONDS)
-            if task.state is TaskState.CANCELED:
-                return self.request_cancel(reason)
+    def cancel(self, reason: str | None, *, children: bool | None = None) -> Task:
+        if children is False:
+            return self._cancel_alone(reason)
+        task = self._client.cancel_task_tree(
+            self._task_id, reason=reason, require_unfinished=children is None, call=self._call
+        )
+        warn_of_refused(task.refused)
         return task
 
-    def cancel_tree(self, reason: str | None) -> Task:
-        """Cancel the task and all its descendants."""
-        return self._client.cancel_task_tree(self._task_id, reason=reason)
-
-    def request_cancel(self, reason: str | None) -> Task:
+    def _cancel_alone(self, reason: str | None) -> Task:
         """Cancel the task at whichever revision it has."""
         while True:
             task = self._client.get_task(self._task_id)
-            is_flow = task.handler == FLOW_HANDLER
             with suppress(RevisionConflict):  # it changed since it was read: read it again
-                return self._client.cancel_task(task.task_id, task.revision, reason=reason, children=is_flow)
+                return self._client.cancel_task(task.task_id, task.revision, reason=reason, children=False)
 
     def signal(self, name: str, payload: Any) -> None:
         try:
@@ -180,6 +169,12 @@ class DirectControl:
         return []
 
 
+def warn_of_refused(task_ids: Sequence[str]) -> None:
+    """Log the descendants that a cancel has left out."""
+    if task_ids:
+        _log.warning("Descendants outside the credential's scope were not canceled: %s", ", ".join(task_ids))
+
+
 def signal_key(task_id: str, name: str) -> str:
     """The idempotency key of a signal. A task accepts each name once, so every sender can derive the same key."""
     return f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
@@ -188,6 +183,13 @@ def signal_key(task_id: str, name: str) -> str:
 def already_signaled(name: str) -> AlreadyExists:
     message = f"the signal {name!r} was already sent to this task with another payload"
     return AlreadyExists(code="ALREADY_EXISTS", status=409, message=message)
+
+
+def check_cancel(reason: object, children: object) -> None:
+    """Raise InvalidRequest unless `cancel()` can have these arguments."""
+    if not isinstance(children, bool | None):
+        raise InvalidRequest("children", "must be True or False")
+    check_reason(reason)
 
 
 def check_reason(reason: object) -> None:

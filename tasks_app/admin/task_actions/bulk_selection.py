@@ -98,6 +98,7 @@ class BulkForm(forms.Form):
     drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
     children = forms.BooleanField(
         label=_("Also cancel their children"),
+        initial=True,
         required=False,
         widget=UnfoldBooleanWidget,
         help_text=_("Includes all descendants, in any queue. Otherwise they still run, except the parts of a flow."),
@@ -451,7 +452,7 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
-    """Counts the unfinished children of these tasks that are not among them. These keep running by default.
+    """Counts the unfinished children of these tasks that are not among them.
 
     The children of a *flow* are not counted, because they are always canceled with it. A flow is the task that stands
     for a chain, a group or a chord.

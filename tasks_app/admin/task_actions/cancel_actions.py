@@ -1,6 +1,6 @@
 """Actions that cancel a task, its unfinished descendants, or both.
 
-Canceling a task leaves its children running, unless the operator chooses otherwise. So the form counts the unfinished
+Canceling a task cancels its descendants, unless the operator chooses otherwise. So the form counts the unfinished
 descendants and asks, and the result warns about any that remain. The count stops at a limit, so it may be incomplete.
 UNKNOWN descendants get a note of their own, because they stay unfinished after a cancel.
 
@@ -82,6 +82,8 @@ class CancelForm(ReasonForm):
     children = fields.Radios(
         label=_("Child tasks"),
         choices=[(CANCEL_CHILDREN, _("Cancel them too.")), (KEEP_CHILDREN, _("Let them run."))],
+        initial=CANCEL_CHILDREN,
+        required=False,
     )
 
     def prepare(self) -> None:
@@ -93,7 +95,7 @@ class CancelForm(ReasonForm):
             )
         else:
             self.caution = sentences(_unknown_note(descendants))
-        # There is nothing to ask if the children are canceled anyway, or if there are none and no more can appear.
+        # There is nothing to ask if the children are canceled anyway, or if there are none yet.
         if is_flow or not (_may_have_children(descendants) or _is_submitting_children(self.target)):
             del self.fields["children"]
 
@@ -115,10 +117,10 @@ class CancelForm(ReasonForm):
 def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     """Cancels the task, and warns about the descendants that stay unfinished."""
     principal = allowed(operator, Right.CANCEL, task)
-    scope = Scope.TREE if data.get("children") == CANCEL_CHILDREN else Scope.TASK
+    scope = Scope.TASK if data.get("children") == KEEP_CHILDREN else Scope.TREE
     # `guarded` adds the actor and the revision that the form showed. The cancel is refused if the task has changed.
     cancel = Cancel(reason=data["reason"], scope=scope, **guarded(operator, data))
-    descendants_canceled = cancel_task(principal, task.pk, cancel)
+    descendants_canceled = cancel_task(principal, task.pk, cancel).descendants
     descendants = count_unfinished(task.pk)
     keeps_children = scope is Scope.TASK and not children.is_flow(principal.namespace_id, task.pk)
     warning = (
@@ -158,6 +160,6 @@ class CancelChildrenForm(ReasonForm):
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
     only_descendants = Cancel(operator.actor, data["reason"], Scope.TREE, spares_root=True)
-    descendants_canceled = cancel_task(principal, task.pk, only_descendants)
+    descendants_canceled = cancel_task(principal, task.pk, only_descendants).descendants
     warning = _unknown_note(count_unfinished(task.pk))
     return Outcome(sentences(_children_canceled(descendants_canceled), warning), is_warning=warning is not None)

@@ -79,7 +79,7 @@ class TasksCancel(Endpoint):
                 "canceled": len(done.task_ids(Outcome.CANCELED)),
                 "cancel_requested": len(done.task_ids(Outcome.REQUESTED)),
                 "skipped": len(done.task_ids(Outcome.SKIPPED)),
-                "refused": done.task_ids(Outcome.REFUSED),
+                "refused": done.refused_ids,
                 "children_canceled": done.descendants,
                 "created_to": format_rfc3339(created_to),
                 "next_cursor": next_cursor,

@@ -17,28 +17,33 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
+from tasks_app import limits
 from tasks_app.api.description.openapi import Returns, operation
 from tasks_app.api.endpoints import Endpoint, reason_of
 from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
 from tasks_app.domain.tasks.workflows.children import flows_among
 from tasks_app.domain.upkeep.retention import generated_keys
 from tasks_app.errors import InvalidArgument
-from tasks_app.shared.outbox.bulk_cancels import SCOPES, UNFINISHED, CancelAnswer, CancelRequest
+from tasks_app.shared.outbox.bulk_cancels import UNFINISHED, CancelAnswer
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.shared.outbox.due_commands import DEFERRED
 from tasks_app.shared.outbox.pruning import KEYS_MAX
+from tasks_app.shared.outbox.tree_cancels import SCOPES, CancelRequest
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields, read_object, read_string
 from tasks_app.wire.json_schema import INTEGER, STRING, array_of, described, nullable, one_of, ref, response_object
+from tasks_app.wire.printable import printable_fault
 
 _RELEASE: Final = response_object(
     days=described(nullable(INTEGER), "How long succeeded tasks are kept. Null if they have no period of their own."),
     keys=array_of(STRING),
 )
+_CANCEL_MEMBERS: Final = ("reason", "scope", "defer", "require_unfinished", "calls", "tags")
 _CANCEL: Final = response_object(
-    ["pending"],
+    ["pending", "refusal_code"],
     task_id=ref("Id"),
-    refusal=described(nullable(STRING), "Why the task's state forbids the cancel, if it does."),
+    refusal=described(nullable(STRING), "Why the cancel, or a part of it, was refused."),
+    refusal_code=described(STRING, "PERMISSION_DENIED if only descendants outside the scope were left out."),
     pending=described(one_of([DEFERRED, UNFINISHED]), "Present if the cancel has to be sent again."),
 )
 
@@ -57,7 +62,7 @@ class OutboxCancel(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         nodes = self.fields().required_elements("tasks", at_least=1, at_most=CANCELS_MAX)
-        tasks = [read_object(node, required=["task_id"], optional=["reason", "scope", "defer"]) for node in nodes]
+        tasks = [read_object(node, required=["task_id"], optional=_CANCEL_MEMBERS) for node in nodes]
         requests = {task.required_identity("task_id"): _request(task) for task in tasks}
         without_scope = [task.required_identity("task_id") for task in tasks if task.string("scope") is None]
         # `scope` says whether a cancel covers the task's descendants. A *flow* is a task that only coordinates its
@@ -75,12 +80,23 @@ def _request(task: Fields) -> CancelRequest:
     needs_valid_scope = scope is not None or defer
     if needs_valid_scope and scope not in SCOPES:
         raise InvalidArgument.field("scope", f"must be one of {', '.join(SCOPES)}")
-    return CancelRequest(reason_of(task), scope or "TASK", defer)
+    require_unfinished = bool(task.boolean("require_unfinished"))
+    calls, tags = _names(task, "calls"), _names(task, "tags")
+    return CancelRequest(reason_of(task), scope or "TASK", defer, require_unfinished, calls, tags)
+
+
+def _names(task: Fields, member: str) -> tuple[str, ...]:
+    names = tuple(read_string(node) for node in task.elements(member, at_least=1, at_most=CANCELS_MAX) or ())
+    for name in names:
+        if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
+            raise InvalidArgument.field(task.path(member), reason)
+    return names
 
 
 def _item(task_id: str, answer: CancelAnswer) -> dict[str, str | None]:
     item = {"task_id": task_id, "refusal": answer.refusal}
-    return item if answer.pending is None else {**item, "pending": answer.pending}
+    optional = {"pending": answer.pending, "refusal_code": answer.refusal_code}
+    return item | {name: value for name, value in optional.items() if value is not None}
 
 
 class OutboxRelease(Endpoint):

@@ -387,11 +387,11 @@ class TaskCancel(TaskEndpoint):
         fields = self.fields()
         scope = Scope.CHILDREN if fields.boolean("children") else Scope.TASK
         revision, reason = revision_of(fields), reason_of(fields)
-        descendants_canceled = trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason, scope, revision))
+        done = trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason, scope, revision))
         # A flow is a task that only coordinates its children. They are canceled with it, whatever the scope.
         if scope is Scope.TASK and not children.is_flow(self.principal.namespace_id, task_id):
             return self.respond_with_task(task_id)
-        return self.respond_with_task(task_id, children_canceled=descendants_canceled)
+        return self.respond_with_task(task_id, children_canceled=done.descendants, refused=done.refused_ids)
 
 
 class TaskSignal(TaskEndpoint):

@@ -445,7 +445,6 @@ def _cancel_batch(
 
 
 def _results_of_cancel(cancellations: Cancellations) -> dict[str, Result]:
-    # Outcome.REFUSED cannot occur, because an operator's principal has no queue scope.
     results = {
         Outcome.CANCELED: Result(True, ""),
         Outcome.REQUESTED: Result(True, CANCEL_REQUESTED),

@@ -94,9 +94,9 @@ def test_a_dry_run_states_the_effects_that_its_count_leaves_out(node, orbit, que
     monkeypatch.setenv("ORBIT_CREDENTIALS_FILE", str(node.aged.path))
     for options, expected in {
         "--all --children": {"descendants", "outbox", "running"},
-        "--state READY": {"outbox"},
-        "--state RUNNING": {"running"},
-        f"--parent {submit(orbit, queue)}": {"running"},
+        "--state READY --no-children": {"outbox"},
+        "--state RUNNING --no-tree": {"running"},
+        f"--parent {submit(orbit, queue)}": {"descendants", "running"},
     }.items():
         assert run(["task", "cancel-all", "--dry-run", *options.split()]) == 0
         assert {"descendants", "outbox", "running"}.intersection(capsys.readouterr().err.split()) == expected
@@ -111,7 +111,7 @@ def test_the_commands_stop_a_whole_tree(tenant, transactional_db, monkeypatch, c
     parent = f.running(tenant)
     target = [f.id_of(parent)] if command == "cancel" else ["--all", "--yes"]
 
-    assert run(["task", "cancel", f.id_of(parent), "--tree", "--revision", "1"]) == 2
-    assert run(["task", command, *target, "--tree"]) == 0
+    assert run(["task", "cancel", f.id_of(parent), "--tree", "--revision", "1"]) == 1
+    assert run(["task", command, *target]) == 0
 
     assert f.state(f.submit_child(tenant, parent)) == "CANCELED"

@@ -27,7 +27,7 @@ def test_the_client_finds_and_changes_the_tasks_of_a_tag(either_orbit: OrbitClie
     assert submit(a_key(), [], "two").tags == ()
     assert task.tags == submit(key, ["repeated"]).tags == submit(a_key(), ["joined"]).tags == (tag,)
     assert client.run_tasks_now(tag=tag, delayed=True).made_due == 1
-    assert client.cancel_tasks(tag=tag).canceled == 1
+    assert [client.cancel_tasks(tag=one).canceled for one in (tag, "joined")] == [0, 1]
     replay = client.replay_task(a_key(), task.task_id)
     assert [one.task_id for one in client.list_tasks(tag=tag)] == [replay.task_id, task.task_id]
 

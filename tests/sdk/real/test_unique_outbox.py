@@ -58,7 +58,7 @@ def test_four_overlapping_calls_and_a_later_one_run_twice(orbit: OrbitClient, qu
     assert [add.get_result(result.id).return_value for result in overlapping] == [value] * 4
 
 
-def test_cancel_and_signal_reach_the_shared_task(orbit: OrbitClient, add: Any) -> None:
+def test_signals_reach_the_shared_task_and_a_joined_call_cancels_only_itself(orbit: OrbitClient, add: Any) -> None:
     first, joined = add.enqueue(1), add.enqueue(1)
     first.signal("go", 1)
     joined.signal("go", 1)
@@ -68,7 +68,10 @@ def test_cancel_and_signal_reach_the_shared_task(orbit: OrbitClient, add: Any) -
     Relay(orbit).run_once()
 
     assert {step.name for step in orbit.task_steps(first.id)} == {"signal:go", "signal:more"}
-    assert first.wait(0).metadata["orbit_state"] == "CANCELED"
+    assert orbit.get_task(first.id).state == "READY", "the first call still wants it"
+    first.cancel()
+    Relay(orbit).run_once()
+    assert joined.wait(0).metadata["orbit_state"] == "CANCELED"
     assert first.refusals == joined.refusals == []
 
 

@@ -32,14 +32,14 @@ def test_only_the_children_of_a_flow_are_canceled(tenant: Tenant, caller: Caller
     assert (f.state(parent), f.state(child)) == (TaskState.CANCELED, expected)
 
 
-def test_a_flow_with_a_part_outside_the_scope_is_not_canceled(tenant: Tenant):
+def test_a_flow_with_a_part_outside_the_scope_is_canceled_without_it(tenant: Tenant):
     flow = running_parent(tenant)
     parts = [f.submit_child(tenant, flow), f.submit_child(tenant, flow, queue_id=tenant.queue())]
     f.wait(flow, children=True)
 
-    cancel(Caller.of(tenant, queue_ids=[tenant.queue_id]), flow).expect(403)
+    assert cancel(Caller.of(tenant, queue_ids=[tenant.queue_id]), flow).expect(200).data["refused"] == parts[1:]
 
-    assert [f.state(task) for task in (flow, *parts)] == [TaskState.SCHEDULED, TaskState.READY, TaskState.READY]
+    assert [f.state(task) for task in (flow, *parts)] == [TaskState.CANCELED, TaskState.CANCELED, TaskState.READY]
 
 
 def test_only_a_flow_gets_no_new_children_once_it_is_asked_to_stop(tenant: Tenant, caller: Caller):

@@ -74,12 +74,25 @@ def test_later_children_are_canceled_on_arrival(caller, parent, was_asked_before
     assert not Task.objects.filter(queue_id=caller.tenant.queue_id, state="READY").exists()
 
 
-def test_a_refusal_changes_nothing(caller, parent):
-    child = f.submit_child(caller.tenant, parent, queue_id=f.make_queue(caller.tenant))
+def test_a_descendant_outside_the_scope_is_reported_and_blocks_nothing(caller, parent):
+    outside = f.submit_child(caller.tenant, parent, queue_id=f.make_queue(caller.tenant))
+    inside = f.submit_child(caller.tenant, parent)
 
-    cancel_tree(Caller.of(caller.tenant, queue_ids=[caller.tenant.queue_id]), parent).expect(403)
-    assert f.row(parent).cancel_requested_at is None
-    assert f.state(child) == "READY"
+    answer = cancel_tree(Caller.of(caller.tenant, queue_ids=[caller.tenant.queue_id]), parent).expect(200)
+
+    assert answer.data["refused"] == [outside]
+    assert f.row(parent).cancel_requested_at is not None
+    assert (f.state(outside), f.state(inside)) == ("READY", "CANCELED")
+
+
+@pytest.mark.parametrize(("has_child", "status"), [(True, 200), (False, 409)])
+def test_a_cancel_can_require_that_the_job_is_unfinished(caller, parent, has_child, status):
+    f.finish(running_child(caller.tenant, parent))
+    if has_child:
+        f.submit_child(caller.tenant, parent)
+    f.finish(parent)
+    for _repeat in range(2):
+        caller.post(f"/v1/tasks/{f.id_of(parent)}:cancel-tree", {"require_unfinished": True}).expect(status)
 
 
 @pytest.mark.parametrize("steps", [True, False])
@@ -110,14 +123,14 @@ def test_run_now_neither_escapes_nor_undoes_a_cancel(caller, parent):
     assert counts(caller, parent) == (2, 0, 2, 0)
 
 
-def test_a_pruned_child_is_left_out(caller, parent, in_days, monkeypatch):
+def test_a_pruned_child_still_counts(caller, parent, in_days, monkeypatch):
     monkeypatch.setattr(books, "assert_balanced", lambda: None)  # The books do not allow for retention.
     f.finish(running_child(caller.tenant, parent))
     f.submit_child(caller.tenant, parent)
     f.finish(parent, Report.FAILED)
     in_days(31, prune)
-    assert counts(caller, parent) == (1, 0, 0, 1)
+    assert counts(caller, parent) == (2, 1, 0, 1)
 
     cancel_tree(caller, parent).expect(200)
 
-    assert counts(caller, parent) == (1, 0, 1, 0)
+    assert counts(caller, parent) == (2, 1, 1, 0)

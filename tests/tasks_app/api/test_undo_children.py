@@ -28,3 +28,13 @@ def test_only_an_undoing_child_is_not_canceled_on_arrival(caller, canceled):
 
 def test_only_a_child_can_undo(caller):
     assert b"undo: must be given together with parent_task_id" in submit(caller, "refund", undo=True).expect(400).body
+
+
+def test_repeating_the_cancel_spares_an_undoing_child(caller, canceled):
+    refund = f.submit_child(caller.tenant, canceled, undo=True)
+
+    caller.post(f"/v1/tasks/{f.id_of(canceled)}:cancel-tree", {}).expect(200)
+    caller.post("/v1/tasks:cancel", {"tag": "order:7", "tree": True}).expect(200)
+    assert f.state(refund) == "READY"
+
+    assert f.cancel(caller.tenant, refund).state == "CANCELED"

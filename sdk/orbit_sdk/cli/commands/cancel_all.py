@@ -1,14 +1,14 @@
 """`orbit task cancel-all`: cancel every unfinished task that matches a filter."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from typing import Annotated, Any
 
 from typer import BadParameter, Exit, Option, confirm
 
-from orbit_sdk.cli.options import FairnessKeyFilter, Queue, TagFilter, Tree, normalized_id, one_tag
+from orbit_sdk.cli.options import Children, FairnessKeyFilter, Queue, TagFilter, normalized_id, one_tag
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.times import as_rfc3339
 from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
@@ -39,8 +39,7 @@ def cancel_all(
     created_from: Annotated[str | None, Option(metavar="TIME", help="Only tasks accepted at or after TIME.")] = None,
     created_to: Annotated[str | None, Option(metavar="TIME", help="Only tasks accepted before TIME.")] = None,
     all_: Annotated[bool, Option("--all", help="Allow canceling without a filter.")] = False,
-    children: Annotated[bool, Option("--children", help="Also cancel their descendants.")] = False,
-    tree: Tree = False,
+    children: Children = None,
     reason: Annotated[str | None, Option(help="Reason to record in the audit log.")] = None,
     dry_run: Annotated[bool, Option("--dry-run", help="Count the matching tasks and cancel nothing.")] = False,
     yes: Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
@@ -65,7 +64,7 @@ def cancel_all(
     if dry_run or not yes:
         with session.spinner("counting"):
             preview = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
-        for effect in _other_effects(state, children=children or tree, has_parent=parent is not None):
+        for effect in _other_effects(state, children=children is not False, has_parent=parent is not None):
             session.warn(effect)
         if dry_run:
             session.show(f"{_tasks(preview.matched)} would be canceled", data=_as_json(preview))
@@ -77,15 +76,21 @@ def cancel_all(
         filters["created_to"] = preview.created_to
     try:
         with session.spinner("canceling"):
-            result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, tree=tree, reason=reason)
+            result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, reason=reason)
     except (OrbitError, KeyboardInterrupt) as error:
         if not isinstance(error, _REJECTED_AT_ONCE):
             session.warn("some tasks may already be canceled; run the command again to cancel the rest")
         raise
     session.show(_summary(result), data=_as_json(result))
-    for task_id in result.refused:
-        session.warn(f"{task_id} was not canceled: a descendant is in a queue that the credential cannot access")
-    raise Exit(ExitCode.REFUSED if result.refused else ExitCode.OK)
+    report_refused(result.refused)
+
+
+def report_refused(task_ids: Sequence[str]) -> None:
+    """Name the descendants that a cancel has left out, and fail if there are any."""
+    for task_id in task_ids:
+        session.warn(f"the descendant {task_id} was not canceled: the credential cannot access its queue")
+    if task_ids:
+        raise Exit(ExitCode.REFUSED)
 
 
 def _other_effects(states: list[TaskState] | None, *, children: bool, has_parent: bool) -> Iterator[str]:

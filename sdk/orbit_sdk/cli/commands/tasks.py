@@ -9,14 +9,15 @@ import time
 from datetime import UTC, datetime
 from typing import Annotated, Any, Final, NoReturn
 
-from typer import Argument, BadParameter, Exit, Option, Typer
+from typer import Argument, Exit, Option, Typer
 
 from orbit_sdk.cli import task_history
-from orbit_sdk.cli.commands.cancel_all import cancel_all
+from orbit_sdk.cli.commands.cancel_all import cancel_all, report_refused
 from orbit_sdk.cli.commands.run_all_now import run_all_now
 from orbit_sdk.cli.commands.unknown import reconcile_all, unknown
 from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import (
+    Children,
     Cursor,
     FairnessKeyFilter,
     Key,
@@ -24,7 +25,6 @@ from orbit_sdk.cli.options import (
     NewPriority,
     Queue,
     TagFilter,
-    Tree,
     checked_wait,
     normalized_id,
     one_tag,
@@ -205,18 +205,19 @@ def cancel(
     task_id: TaskId,
     reason: str | None = None,
     revision: Revision = None,
-    children: Annotated[bool, Option("--children", help="Also cancel its descendants.")] = False,
-    tree: Tree = False,
+    children: Children = None,
 ) -> None:
-    """Cancel a task; a running one is asked to stop."""
-    if tree and revision is not None:
-        raise BadParameter("--tree cancels the task at any revision, so leave out --revision")
-    if tree:
-        task = session.client.cancel_task_tree(task_id, reason=reason)
+    """Cancel a task and its descendants; a running one is asked to stop."""
+    if revision is not None:
+        task = session.client.cancel_task(task_id, revision, reason=reason, children=children is not False)
+    elif children is False:
+        task = session.client.cancel_task(
+            task_id, session.client.get_task(task_id).revision, reason=reason, children=False
+        )
     else:
-        expected_revision = revision or session.client.get_task(task_id).revision
-        task = session.client.cancel_task(task_id, expected_revision, reason=reason, children=children)
+        task = session.client.cancel_task_tree(task_id, reason=reason, require_unfinished=children is None)
     session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
+    report_refused(task.refused)
 
 
 app.command("cancel-all")(cancel_all)

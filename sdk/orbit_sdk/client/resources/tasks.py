@@ -5,7 +5,7 @@ untouched. `_drive` runs a `Script`, which is a generator that yields the calls 
 functions that read a response and check it against the request. `@looks_up_queues` fetches the queue names and calls
 the method again if it meets an unknown one.
 
-An option whose value is None is not sent, so `children or None` sends that option only if it is True.
+An option whose value is None is not sent, so `option or None` sends that option only if it is True.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -24,7 +24,7 @@ from orbit_sdk.client.reconciliations import reconcile_in_batches
 from orbit_sdk.client.repeating import RetryBackoff, Script, until_ended, until_known
 from orbit_sdk.client.run_now import run_all_pages
 from orbit_sdk.credentials import UnknownQueue
-from orbit_sdk.encoding.wire import Call, check_id, long_poll, post, query_of, without_none
+from orbit_sdk.encoding.wire import Answer, Call, check_id, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, batch_headers, read_batch
 from orbit_sdk.models.cancellations import CancelResult
@@ -130,16 +130,31 @@ class TaskMethods(BlockingBase):
         """Iterate over the sequences that a failed task has halted, oldest halt first."""
         return self._items(page("/v1/halted-sequences", HaltedSequence, page_size, cursor))
 
-    def cancel_task(self, task_id: str, revision: str, *, reason: str | None = None, children: bool = False) -> Task:
+    def cancel_task(self, task_id: str, revision: str, *, reason: str | None = None, children: bool = True) -> Task:
         """Cancel a task if it is still at `revision`. A running task is asked to stop. Safe to retry.
 
-        With `children`, its unfinished descendants are also canceled.
+        Its descendants are canceled as by `cancel_task_tree()`, unless `children` is False.
         """
-        return self.call(_task_action(task_id, ":cancel", revision=revision, reason=reason, children=children or None))
+        suffix = ":cancel-tree" if children else ":cancel"
+        return self.call(_cancellation(task_id, suffix, revision=revision, reason=reason))
 
-    def cancel_task_tree(self, task_id: str, *, reason: str | None = None) -> Task:
-        """Cancel a task unless it has ended, and all its descendants, including later ones. Safe to retry."""
-        return self.call(_task_action(task_id, ":cancel-tree", reason=reason))
+    def cancel_task_tree(
+        self,
+        task_id: str,
+        *,
+        reason: str | None = None,
+        require_unfinished: bool = False,
+        call: str | None = None,
+        tag: str | None = None,
+    ) -> Task:
+        """Cancel a task unless it has ended, and all its descendants, including later ones. Safe to retry.
+
+        With `require_unfinished`, it raises FailedPrecondition if all of them had ended without being canceled. If
+        several calls share the task, `call` (a reference) or `tag` cancels only those calls, and the task ends with the
+        last one. The result's `refused` lists the descendants that the credential may not cancel.
+        """
+        members = {"require_unfinished": require_unfinished or None, "call": call, "tag": tag}
+        return self.call(_cancellation(task_id, ":cancel-tree", reason=reason, **members))
 
     @looks_up_queues
     def cancel_tasks(
@@ -156,15 +171,15 @@ class TaskMethods(BlockingBase):
         created_to: datetime | None = None,
         parent_task_id: str | None = None,
         all_tasks: bool = False,
-        children: bool = False,
-        tree: bool = False,
+        children: bool | None = None,
+        tree: bool | None = None,
         reason: str | None = None,
         dry_run: bool = False,
     ) -> CancelResult:
         """Cancel every unfinished task that matches the filters. Running ones are asked to stop.
 
-        Pass at least one filter, or `all_tasks=True`. `children` also cancels their descendants, `tree` does so as
-        `cancel_task_tree()` does, and `dry_run` only counts. This can take many requests and is not atomic. After an
+        Pass at least one filter, or `all_tasks=True`. Their descendants are canceled as by `cancel_task_tree()`, unless
+        `children` or `tree` is False. `dry_run` only counts. This can take many requests and is not atomic. After an
         error, call it again to cancel the rest.
         Matching tasks that are still in an outbox are not counted, and are canceled when they arrive.
         """
@@ -185,7 +200,8 @@ class TaskMethods(BlockingBase):
             raise InvalidRequest("states", "must not be empty")
         if not all_tasks and not without_none(filters):
             raise InvalidRequest("all_tasks", "must be True if no filter is given")
-        options = {"all": all_tasks, "children": children, "tree": tree or None, "reason": reason, "dry_run": dry_run}
+        tree = children is not False if tree is None else tree
+        options = {"all": all_tasks, "children": children, "tree": tree, "reason": reason, "dry_run": dry_run}
         return self._drive(cancel_all_pages(filters | options))
 
     def run_task_now(self, task_id: str, revision: str, *, reason: str | None = None) -> Task:
@@ -333,6 +349,15 @@ def task_path(task_id: str, suffix: str = "") -> str:
 
 def _task_poll(task_id: str, *, wait_ms: int | None, revision: str | None) -> Call[Task]:
     return long_poll(task_path(task_id), one(Task, "task", task_id=task_id), wait_ms, revision=revision)
+
+
+def _cancellation(task_id: str, suffix: str, **members: Any) -> Call[Task]:
+    def read(answer: Answer) -> Task:
+        task = one(Task, "task", task_id=task_id)(answer)
+        refused = answer.member("refused", list[str] | None)
+        return replace(task, refused=tuple(refused)) if refused else task
+
+    return post(task_path(task_id, suffix), without_none(members), read)
 
 
 def _task_action(task_id: str, suffix: str, **members: Any) -> Call[Task]:

@@ -32,6 +32,7 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.commands import CANCELS_MAX
 
 _log = logging.getLogger("orbit_sdk.celery")
@@ -184,7 +185,8 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:
-    """Write a cancel to the outbox for each delivery's task."""
+    """Write a cancel to the outbox for each delivery's task and its descendants."""
+    payload = tree_cancels.payload_of(reason, require_unfinished=True)
     targets = [delivery.task_id or delivery.reference for delivery in unfinished]
     for start in range(0, len(targets), CANCELS_MAX):  # Any number of calls can share an ID.
         part = targets[start : start + CANCELS_MAX]
@@ -197,7 +199,7 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
         # This also keeps the unsent entries from being sent.
         entry_or_none = {target: entry_by_target.get(target) for target in part}
-        cancels.store(entry_or_none, reason, destination_of(orbit_backend().alias))
+        cancels.store(entry_or_none, payload, destination_of(orbit_backend().alias))
 
 
 def is_relay_behind() -> bool:

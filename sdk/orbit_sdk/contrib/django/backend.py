@@ -65,10 +65,10 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, ResultBacke
 from orbit_sdk.contrib.django.server.connection import create_client, has_development_entries, is_configured
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import checked_name
-from orbit_sdk.errors import ConfigError, InvalidArgument
+from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
-from orbit_sdk.tasks.controls import check_reason
+from orbit_sdk.tasks.controls import check_reason, warn_of_refused
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.options import HORIZON
 from orbit_sdk.tasks.reading import TaskReader
@@ -298,10 +298,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
 
             tag_cancels.cancel_all(self.reader, tag, reason, destination_of(self.alias))
         else:
-            try:
-                self.client.cancel_tasks(tag=tag, reason=reason, tree=True)
-            except InvalidArgument:  # Servers before 1.10 do not know `tree`.
-                self.client.cancel_tasks(tag=tag, reason=reason, children=True)
+            warn_of_refused(self.client.cancel_tasks(tag=tag, reason=reason).refused)
 
     async def acancel_all(self, *, tag: str, reason: str | None = None) -> None:
         """The async form of `cancel_all`."""

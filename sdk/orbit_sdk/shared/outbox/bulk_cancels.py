@@ -16,7 +16,6 @@ task alone if other tasks wait for it, and answers DEFERRED. The relay moves tho
 and sends them again there (docs/internals/decisions/cancels.md).
 """
 
-import json
 from abc import abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -31,8 +30,7 @@ from .commands import COMMANDS_PER_ROUND, IS_CANCELING, Command, Delivery, TaskT
 from .due_commands import DEFERRED, END_OF_GROUP, Due, Page, due_pages
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE
-from .tree_cancels import SCOPES as SCOPES
-from .tree_cancels import is_tree, reason_in
+from .tree_cancels import CancelRequest, is_tree, request_of
 
 PLACEHOLDERS_MAX = 32  # in one request
 TOO_LATE = "FAILED_PRECONDITION"  # the error code of a cancel that its task's state forbids
@@ -40,19 +38,12 @@ UNFINISHED = "UNFINISHED"  # Orbit's answer for a tree that takes several reques
 IN_PROGRESS = "IN_PROGRESS"  # how a round counts the cancels that are DEFERRED or UNFINISHED
 
 
-class CancelRequest(NamedTuple):
-    """What Orbit is asked to do with one task in a request that cancels several."""
-
-    reason: str | None
-    scope: str = "TASK"  # TASK alone, its TREE, or TAGGED: a tree whose root may have become UNKNOWN
-    defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
-
-
 class CancelAnswer(NamedTuple):
-    """Orbit's answer to one CancelRequest. If both fields are None, the cancel has been delivered."""
+    """Orbit's answer to one CancelRequest. If all fields are None, the cancel has been delivered."""
 
-    refusal: str | None = None  # why the task's state forbids the cancel
+    refusal: str | None = None  # why the cancel, or a part of it, was refused
     pending: str | None = None  # DEFERRED or UNFINISHED, if it has to be sent again
+    refusal_code: str | None = None  # the refusal's error code, unless it is TOO_LATE
 
 
 class _Cancel(NamedTuple):
@@ -212,7 +203,7 @@ class RoundDelivery(Delivery[TaskT]):
                 if answer.refusal is None:
                     delivered_ids.append(command.id)
                 else:
-                    self._refuse(command, TOO_LATE, answer.refusal)
+                    self._refuse(command, answer.refusal_code or TOO_LATE, answer.refusal)
                 if has_later_signals:
                     plan.one_by_one.append(command.reference)
         if delivered_ids:
@@ -332,19 +323,11 @@ def _split_into_requests(cancels: Sequence[_Cancel]) -> list[list[_Cancel]]:
 
 
 def _requests_by_task(cancels: Sequence[_Cancel], cut_group: datetime | None) -> dict[str, CancelRequest]:
-    """Return one request for each task. It has the first cancel's reason, and the widest scope."""
+    """Return one request for each task, which covers all its cancels."""
     requests: dict[str, CancelRequest] = {}
     for command, task_id, due, _ in cancels:
-        # The payload of a plain cancel is its reason as JSON. That of a tree is `{"tree": {"reason": …, "scope": …}}`.
-        reason = reason_in(command.payload) if is_tree(command.payload) else json.loads(command.payload)
-        scope = _scope_of(command.payload)
         # A cancel that was deferred before is at the end of its group now, and must not be deferred again.
         may_defer = due.group == cut_group and not due.is_deferred
-        first = requests.setdefault(task_id, CancelRequest(reason, scope, defer=may_defer))
-        widest_scope = max(first.scope, scope, key=SCOPES.index)  # SCOPES has the narrowest first.
-        requests[task_id] = first._replace(scope=widest_scope)
+        request = request_of(command.reference, command.payload)._replace(defer=may_defer)
+        requests[task_id] = requests[task_id].combined_with(request) if task_id in requests else request
     return requests
-
-
-def _scope_of(payload: str) -> str:
-    return str(json.loads(payload)["tree"].get("scope", "TREE")) if is_tree(payload) else "TASK"

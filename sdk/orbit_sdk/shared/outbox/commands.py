@@ -22,7 +22,7 @@ from . import too_old
 from .characters import with_storable_text
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
-from .tree_cancels import unknown_part
+from .tree_cancels import CancelRequest, request_of, unknown_part
 
 COMMANDS_PER_ROUND = 32  # limits the commands that a round delivers one by one
 CANCELS_MAX = 200  # the most cancels that are delivered in one request
@@ -89,7 +89,7 @@ class Delivery(ABC, Generic[TaskT]):
                 raise self._not_found("the task was canceled before it reached Orbit")
             self._signal(task_id, command.name, command.payload)
         elif task_id is not None:
-            task = self._cancel(task_id, command.payload)
+            task = self._cancel(task_id, request_of(command.reference, command.payload))
         record_delivery(self._database, command.id)
         return task
 
@@ -171,7 +171,7 @@ class Delivery(ABC, Generic[TaskT]):
     def _signal(self, task_id: str, name: str, payload: str) -> None: ...
 
     @abstractmethod
-    def _cancel(self, task_id: str, payload: str) -> TaskT: ...
+    def _cancel(self, task_id: str, request: CancelRequest) -> TaskT: ...
 
     @abstractmethod
     def _describe(self, error: Any) -> tuple[str, str]:

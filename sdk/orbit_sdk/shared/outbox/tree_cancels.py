@@ -1,30 +1,69 @@
-"""Writes and reads the payload of a stored cancel of a *tree*: a task together with its descendants.
+"""Writes and reads the payload of a stored cancel.
 
-A plain cancel's payload is its reason, as JSON. A tree's is `{"tree": {"reason": …}}`, with an optional `scope` beside
-the reason. A relay of 1.8 or earlier fails to deliver that object as a reason. This is intended: such a relay must not
-cancel the task without its descendants.
+The payload of a cancel of one task is its reason, as JSON. That of a *tree*, which is a task together with its
+descendants, is `{"tree": {"reason": …}}`, with these optional members beside the reason:
+
+- `scope`: TAGGED for a cancel by tag.
+- `tag`: the cancel means only the calls with this tag, if several calls share the task.
+- `one_call`: it means only the call that has the command's reference.
+- `require_unfinished`: it is refused if the whole tree had ended.
+
+A relay leaves a command pending if it does not know one of its members.
 """
 
 import json
+from typing import Any, NamedTuple
 
-# What a cancel covers, from the narrowest to the widest. TAGGED comes from a cancel by tag. It is like TREE, but
-# cancels the descendants even if the root has become UNKNOWN.
-SCOPES = ("TASK", "TREE", "TAGGED")
+SCOPES = ("TASK", "TREE", "TAGGED")  # Every scope but TASK includes the descendants.
+_MEMBERS = ("reason", "scope", "tag", "one_call", "require_unfinished")
 
-Payload = dict[str, dict[str, str | None]]
+Payload = dict[str, dict[str, Any]]
 
 
-def payload_of(reason: str | None) -> Payload:
-    return {"tree": {"reason": reason}}
+class CancelRequest(NamedTuple):
+    """What Orbit is asked to do with one task."""
+
+    reason: str | None
+    scope: str = "TASK"
+    defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
+    require_unfinished: bool = False
+    # The calls that it means, by their references and their tags. Without either, it means the task itself.
+    calls: tuple[str, ...] = ()
+    tags: tuple[str, ...] = ()
+
+    def combined_with(self, later: "CancelRequest") -> "CancelRequest":
+        """Return one request that covers both cancels. It has the reason of the first."""
+        both = (self, later)
+        means_task = any(not request.calls and not request.tags for request in both)
+        return self._replace(
+            scope=max(self.scope, later.scope, key=SCOPES.index),
+            require_unfinished=all(request.require_unfinished or request.scope == "TASK" for request in both),
+            calls=() if means_task else tuple(dict.fromkeys(self.calls + later.calls)),
+            tags=() if means_task else tuple(dict.fromkeys(self.tags + later.tags)),
+        )
+
+
+def payload_of(reason: str | None, **members: str | bool) -> Payload:
+    """Return the payload of the cancel of a tree. Members that are false are left out."""
+    return {"tree": {"reason": reason, **{name: value for name, value in members.items() if value}}}
+
+
+def request_of(reference: str, payload: str) -> CancelRequest:
+    """Return the request for a stored cancel."""
+    if not is_tree(payload):
+        return CancelRequest(json.loads(payload))
+    tree = json.loads(payload)["tree"]
+    return CancelRequest(
+        tree["reason"],
+        tree.get("scope", "TREE"),
+        require_unfinished=tree.get("require_unfinished", False),
+        calls=(reference,) if tree.get("one_call") else (),
+        tags=(tree["tag"],) if "tag" in tree else (),
+    )
 
 
 def is_tree(payload: str) -> bool:
     return payload.startswith('{"tree"')
-
-
-def reason_in(payload: str) -> str | None:
-    stored: Payload = json.loads(payload)
-    return stored["tree"]["reason"]
 
 
 def unknown_part(payload: str) -> str | None:
@@ -33,7 +72,11 @@ def unknown_part(payload: str) -> str | None:
         return None
     members: Payload = json.loads(payload)
     tree = members.pop("tree", {})
-    unknown = [*members, *(name for name in tree if name not in ("reason", "scope"))]
+    unknown = [*members, *(name for name in tree if name not in _MEMBERS)]
     if tree.get("scope", "TREE") not in SCOPES:
         unknown.append(f"scope {tree['scope']}")
     return unknown[0] if unknown else None
+
+
+def out_of_scope_message(count: int) -> str:
+    return f"descendants in queues outside the credential's scope were not canceled: {count}"

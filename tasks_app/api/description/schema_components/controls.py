@@ -18,8 +18,8 @@ from tasks_app.api.description.schema_components.common import ANY, COUNT, PRIOR
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
 from tasks_app.domain.tasks.unknown import bulk_reconciliation
 from tasks_app.domain.tasks.unknown.incidents import Cause
-from tasks_app.shared.outbox.bulk_cancels import SCOPES
 from tasks_app.shared.outbox.commands import CANCELS_MAX
+from tasks_app.shared.outbox.tree_cancels import SCOPES
 from tasks_app.wire.json_schema import (
     BOOLEAN,
     STRING,
@@ -34,6 +34,11 @@ from tasks_app.wire.json_schema import (
     text,
 )
 
+_REFUSED: Final = described(
+    array_of(ref("Id")), "Up to 500 descendants left unchanged because their queues are outside the credential's scope."
+)
+_REQUIRE_UNFINISHED: Final = described(BOOLEAN, "Whether to refuse the cancel if the whole tree has ended without one.")
+
 SCHEMAS: Final[Mapping[str, Schema]] = {
     "CancelRequest": request_object(
         ["revision"],
@@ -43,14 +48,21 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             BOOLEAN, "Whether to also cancel unfinished descendants. Defaults to false. Always applies to a flow."
         ),
     ),
-    "CancelTreeRequest": request_object(reason=REASON),
+    "CancelTreeRequest": request_object(
+        reason=REASON,
+        revision=described(ref("Revision"), "If it is given, the task must have it, and must not have ended."),
+        require_unfinished=_REQUIRE_UNFINISHED,
+        call=described(ref("Id"), "The reference of a call that joined the task, if only that call is canceled."),
+        tag=described(ref("Name"), "Spares a debounced or unique task that a call without this tag wants."),
+    ),
     "Canceled": response_object(
-        ["children_canceled"],
+        ["children_canceled", "refused"],
         task=ref("Task"),
+        refused=_REFUSED,
         children_canceled={
             "type": "integer",
             "minimum": 0,
-            "description": "Present if `children` was set or the task is a flow.",
+            "description": "Present if the cancel covers descendants.",
         },
     ),
     "CancelSelection": request_object(
@@ -78,10 +90,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         matched=described(COUNT, "The matching tasks that this request handled."),
         canceled=COUNT,
         cancel_requested=described(COUNT, "Running tasks whose workers were asked to stop, and UNKNOWN ones."),
-        skipped=described(COUNT, "Tasks that stopped matching before their turn, or that an earlier cancel caused."),
-        refused=described(
-            array_of(ref("Id")), "Tasks left unchanged because a descendant's queue is outside the credential's scope."
-        ),
+        skipped=described(COUNT, "Tasks that stopped matching before their turn, or that were spared."),
+        refused=_REFUSED,
         children_canceled=described(COUNT, "Descendants that were canceled or asked to stop."),
         created_to=ref("Instant"),
         next_cursor=nullable(STRING),
@@ -121,6 +131,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                     defer=described(
                         BOOLEAN, "Whether later requests have more tasks of the same cancel. Needs `scope`."
                     ),
+                    require_unfinished=_REQUIRE_UNFINISHED,
+                    calls=described(array_of(ref("Id")), "Each is like `call` in `:cancel-tree`."),
+                    tags=described(array_of(ref("Name")), "Each is like `tag` in `:cancel-tree`."),
                 )
             ),
             "minItems": 1,

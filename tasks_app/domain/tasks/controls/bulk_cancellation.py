@@ -9,7 +9,7 @@ a `Position`, which says where in which pass to continue. `workflows/trees.py` c
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final, NamedTuple, Self
 
@@ -18,9 +18,10 @@ from django.db.models import Exists, OuterRef, Q
 from tasks_app import ids
 from tasks_app.databases.index_hints import PRIMARY, using_index
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks.cancels import standing_cancels
+from tasks_app.domain.tasks.cancels import merged_calls, standing_cancels
 from tasks_app.domain.tasks.cancels.cancel_effects import caused_by_cancel
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
+from tasks_app.domain.tasks.cancels.merged_calls import Calls
 from tasks_app.domain.tasks.queries import reads, task_lists
 from tasks_app.domain.tasks.queries.replay_order import in_batches
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
@@ -37,8 +38,8 @@ COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
 TRANSACTION_TASKS_MAX: Final = 50
 _SEPARATOR: Final = "~"
 # The first pass reports no result for these tasks, because the second finds them again. UNFINISHED means that the time
-# ran out, and REFUSED that a descendant is outside the principal's scope.
-_LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
+# ran out.
+_LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
 # The events with which a task stops running without having been canceled.
 _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
 
@@ -87,6 +88,18 @@ def cancel_page(
     The oldest go first, because they are closest to starting. A task that the first pass leaves alone still matches in
     the second, and has its result then. Raises NotFound or PermissionDenied for the queue of the filter.
     """
+    # Calls that share a task have the same queue and handler, but their own tags and parents.
+    calls = Calls(tags=() if wanted.tag is None else (wanted.tag,), parent_id=wanted.parent_task_id)
+    cancel = replace(cancel, calls=calls)
+    done, rest = _continue_passes(principal, wanted, cancel, start, is_over)
+    if rest is None:
+        done.update(_cancel_shared_tasks(principal, wanted, cancel, handled_ids=done.outcomes))
+    return done, rest
+
+
+def _continue_passes(
+    principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
+) -> tuple[Cancellations, Position | None]:
     began_at = database_now_us()
     # The second pass is final, which means that it defers nothing.
     cancel = replace(cancel, is_final=start.is_second_pass)
@@ -95,7 +108,7 @@ def cancel_page(
         for task_id in done.task_ids(Outcome.UNFINISHED):  # The next request finds these again.
             del done.outcomes[task_id]
         if rest is None and start.deferred_since is not None:
-            done.descendants += _cancel_orphans(principal, wanted, cancel, ended_since=start.deferred_since)
+            done.update(_cancel_orphans(principal, wanted, cancel, ended_since=start.deferred_since))
         return done, rest
 
     deferred = [task_id for task_id, outcome in done.outcomes.items() if outcome in _LEFT_TO_SECOND_PASS]
@@ -112,7 +125,7 @@ def cancel_page(
     if not is_only_page or is_over():
         return done, following
     # A cancel that fits into one page makes both passes in one request.
-    second, rest = cancel_page(principal, wanted, cancel, following, is_over=is_over)
+    second, rest = _continue_passes(principal, wanted, cancel, following, is_over)
     done.update(second)
     return done, rest
 
@@ -170,14 +183,39 @@ def _cancel_next(
     return done, start._replace(after=handled[-1] if handled else start.after)
 
 
-def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, ended_since: int) -> int:
+def _cancel_shared_tasks(
+    principal: Principal, wanted: TaskFilter, cancel: Cancel, *, handled_ids: Collection[str]
+) -> Cancellations:
+    """Withdraws the matching calls whose work is done by a task with other tags or another parent."""
+    if wanted.tag is not None and wanted.parent_task_id is None:
+        task_ids = merged_calls.tasks_wanted_with_tag(principal.namespace_id, wanted.tag)
+    elif wanted.parent_task_id is not None and wanted.tag is None:
+        task_ids = merged_calls.tasks_wanted_by_parent(wanted.parent_task_id)
+    else:
+        return Cancellations()
+    criteria, states = _criteria(principal, wanted)._replace(tag=None), _cancelable(wanted).states
+    done = Cancellations()
+    for batch in in_batches([task_id for task_id in task_ids if task_id not in handled_ids]):
+        tasks = [task for task in reads.summaries(batch) if criteria.matches(task) and task.state in states]
+        selected = [task.task_id for task in tasks if _was_created_in_period(task, wanted)]
+        done.update(trees.cancel_tasks(principal, dict.fromkeys(selected, cancel)))
+    for task_id in done.task_ids(Outcome.SKIPPED):  # The task itself does not match, so it does not count.
+        del done.outcomes[task_id]
+    return done
+
+
+def _was_created_in_period(task: reads.TaskView, wanted: TaskFilter) -> bool:
+    return (wanted.created_from or 0) <= task.created_at < (wanted.created_to or NEVER_AT)
+
+
+def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, ended_since: int) -> Cancellations:
     """Cancels the descendants of each matching task that ended or became UNKNOWN before the second pass reached it.
 
-    Returns how many it has canceled. The filter no longer finds such parents, so their events are searched.
+    The result has no outcomes. The filter no longer finds such parents, so their events are searched.
     """
     covers_running_tasks = not wanted.states or TaskState.RUNNING in wanted.states
     if cancel.scope is Scope.TASK or not covers_running_tasks:
-        return 0
+        return Cancellations()
     is_parent = Exists(Child.objects.filter(parent_id=OuterRef("task_id")))
     was_asked_to_stop = Exists(Task.objects.filter(pk=OuterRef("task_id"), cancel_requested_at__isnull=False))
     is_ending = Q(type__in=_OWN_ENDINGS) | Q(was_asked_to_stop, type=EventType.CANCELED)
@@ -186,20 +224,20 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
     parent_ids = sorted({task_id for task_id, namespace_id in ended if namespace_id == principal.namespace_id})
 
     criteria = _criteria(principal, wanted)
-    count = 0
+    done = Cancellations()
     for batch in in_batches(parent_ids):
         selected = [
             task.task_id
             for task in reads.summaries(batch)
             if criteria.matches(task)
-            and (wanted.created_from or 0) <= task.created_at < (wanted.created_to or NEVER_AT)
+            and _was_created_in_period(task, wanted)
             and wanted.parent_task_id in (None, task.parent_task_id)
         ]
         spared = caused_by_cancel([principal.namespace_id], criteria, selected)
         # `spares_root` cancels only the descendants.
         cancels = {task_id: replace(cancel, spares_root=True) for task_id in selected if task_id not in spared}
-        count += trees.cancel_tasks(principal, cancels).descendants
-    return count
+        done.update(trees.cancel_tasks(principal, cancels))
+    return Cancellations(descendants=done.descendants, refused=done.refused)
 
 
 def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, before: int) -> None:

@@ -11,11 +11,13 @@ from collections.abc import Mapping
 from typing import Final
 
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.cancels.merged_calls import Calls
 from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition
-from tasks_app.shared.outbox.bulk_cancels import UNFINISHED, CancelAnswer, CancelRequest
+from tasks_app.shared.outbox.bulk_cancels import UNFINISHED, CancelAnswer
 from tasks_app.shared.outbox.due_commands import DEFERRED
+from tasks_app.shared.outbox.tree_cancels import CancelRequest, out_of_scope_message
 
 WORK_SECONDS: Final = 0.25  # A larger tree takes several requests, because the relay's other work waits meanwhile.
 _PENDING: Final = {Outcome.DEFERRED: DEFERRED, Outcome.UNFINISHED: UNFINISHED}
@@ -29,19 +31,28 @@ def cancel_for_relay(
     An answer that is `pending` tells the relay to send the cancel again. Tasks that are missing or outside the
     principal's scope have no answer.
     """
-    cancels = {task_id: _cancel_of(request, actor) for task_id, request in requests.items()}
+    cancels = {task_id: cancel_of(request, actor) for task_id, request in requests.items()}
     ends_at = time.monotonic() + WORK_SECONDS
     done = cancel_tasks(principal, cancels, is_over=lambda: time.monotonic() >= ends_at)
     answers = {}
     for task_id, outcome in done.outcomes.items():
         error = done.errors.get(task_id)
-        if error is None:
+        if error is None and outcome not in _PENDING and task_id in done.refused:
+            message = out_of_scope_message(len(done.refused[task_id]))
+            answers[task_id] = CancelAnswer(refusal=message, refusal_code="PERMISSION_DENIED")
+        elif error is None:
             answers[task_id] = CancelAnswer(pending=_PENDING.get(outcome))
         elif isinstance(error, FailedPrecondition):
             answers[task_id] = CancelAnswer(refusal=error.message)
     return answers
 
 
-def _cancel_of(request: CancelRequest, actor: Actor) -> Cancel:
-    scope = Scope.TASK if request.scope == "TASK" else Scope.TREE
-    return Cancel(actor, request.reason, scope, is_final=not request.defer)
+def cancel_of(request: CancelRequest, actor: Actor) -> Cancel:
+    return Cancel(
+        actor,
+        request.reason,
+        Scope.TASK if request.scope == "TASK" else Scope.TREE,
+        is_final=not request.defer,
+        requires_unfinished=request.require_unfinished,
+        calls=Calls(request.calls, request.tags),
+    )

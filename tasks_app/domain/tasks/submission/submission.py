@@ -16,6 +16,9 @@ from functools import partial
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, CommitOutcomeUnknown, Tx, run_insert_transaction
+from tasks_app.domain.tasks.cancels import merged_calls
+from tasks_app.domain.tasks.cancels.merged_calls import MergingCall
+from tasks_app.domain.tasks.records.references import reference_of
 from tasks_app.domain.tasks.submission import admission, inserts, registry, sequence_places
 from tasks_app.domain.tasks.submission.immediate_claim import ClaimFailed, ImmediateClaim
 from tasks_app.domain.tasks.submission.values import Accepted, Candidate, IfHeld, KeyTaken, Outcome, Receipt, Submission
@@ -67,9 +70,23 @@ def _accept_in(
     if new_tasks:
         inserts.write_tasks(tx, snapshot, new_tasks, claim)
         crash_points.point("accept.before_commit")
+    merged_calls.record(tx, principal.namespace_id, _merging_calls(snapshot))
     if not _any_accepted(outcomes):
         tx.set_rollback()  # The `before_insert` hook of a refused replay or plan may have written rows.
     return outcomes
+
+
+def _merging_calls(snapshot: admission.Snapshot) -> list[MergingCall]:
+    """Returns the admitted calls that have replaced a debounced task or joined a unique one."""
+    replacing = [
+        MergingCall(replaced_id, new.task.task_id, new.task.task_id, new.task.tags)
+        for replaced_id, new in snapshot.debounce_groups.replaced.items()
+    ]
+    joining = [
+        MergingCall(receipt.task_id, receipt.task_id, reference_of(key), submission.request.tags)
+        for key, (submission, receipt) in snapshot.unique_keys.joined.items()
+    ]
+    return replacing + joining
 
 
 def _accept_with_retries(

@@ -4,39 +4,41 @@ A large cancel takes many transactions, and must not start a task that it has ye
 passes. The first leaves out the *blockers*: the tasks whose end would let another task start. The second cancels them.
 
 Each pass begins with the *roots*, the tasks that the caller names, and continues with their descendants, one
-*generation* at a time. It reads a generation only after it has handled the parents, so it misses no child.
+*generation* at a time (`tree_walk.py`). It reads a generation only after it has handled the parents, so it misses no
+child.
 
 A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*.
 Admission looks for that mark (`cancel_of_late_child`), and cancels such a child on arrival.
 """
 
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
-from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import SYSTEM, Actor
+from tasks_app.domain.tasks.cancels import merged_calls
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE, add_cancel, require_cancelable, was_requested
+from tasks_app.domain.tasks.cancels.merged_calls import Calls
 from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
 from tasks_app.domain.tasks.ledger.transitions import Ledger
-from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tasks.queries.replay_order import chains, in_batches
-from tasks_app.domain.tasks.records.rows import TaskRow, lock, require_visible
+from tasks_app.domain.tasks.records.rows import TaskRow, lock, require_visible, wrong_state
 from tasks_app.domain.tasks.workflows.cancel_blockers import defer_blockers
 from tasks_app.domain.tasks.workflows.children import flows_among
-from tasks_app.domain.tenants.credentials import Principal, outside_scope
+from tasks_app.domain.tasks.workflows.tree_walk import Member, Root, TreeWalk
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, OrbitError
-from tasks_app.models import Event, Task
-from tasks_app.shared.child_counts import with_continued_originals
+from tasks_app.models import Child, Event, Task
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 BATCH_TASKS_MAX: Final = 200  # in one transaction
+REFUSED_IDS_MAX: Final = 500  # in one response
 _TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event: the task's later children are canceled on arrival
 
 
@@ -53,13 +55,12 @@ class Outcome(Enum):
 
     CANCELED = auto()
     REQUESTED = auto()  # Its worker was asked to stop, or its outcome is unknown.
-    SKIPPED = auto()  # It is not in a state that can be canceled, or the principal cannot see it.
-    REFUSED = auto()  # A descendant is in a queue outside the principal's scope, so nothing was changed.
+    SKIPPED = auto()  # It is not in a state that can be canceled, the principal cannot see it, or it was spared.
     DEFERRED = auto()  # Its tree has blockers. Repeat the cancel with `is_final`, after the first pass over all others.
     UNFINISHED = auto()  # The caller's time limit (`is_over`) was reached. Repeat the same cancel.
 
 
-_INCOMPLETE: Final = (Outcome.REFUSED, Outcome.UNFINISHED, Outcome.DEFERRED)
+_INCOMPLETE: Final = (Outcome.UNFINISHED, Outcome.DEFERRED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,8 @@ class Cancel:
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # Cancel the task after its descendants, so that a filter still finds it after a crash.
     spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
+    requires_unfinished: bool = False  # The cancel of a tree is refused if all its tasks had ended in another way.
+    calls: Calls = field(default_factory=Calls)  # If it names any, the task is spared while other calls want it.
 
     @property
     def covers_tree(self) -> bool:
@@ -85,8 +88,17 @@ class Cancellations:
     """The results of canceling several roots."""
 
     outcomes: dict[str, Outcome] = field(default_factory=dict)  # by task ID, in the order of the request
-    errors: dict[str, OrbitError] = field(default_factory=dict)  # why a task was skipped or refused
+    errors: dict[str, OrbitError] = field(default_factory=dict)  # why a task was skipped
     descendants: int = 0  # the number of descendants that were canceled or asked to stop
+    refused: dict[str, set[str]] = field(default_factory=dict)  # by root: its unfinished descendants outside the scope
+    spared: set[str] = field(default_factory=set)  # the roots that were left alone, together with their descendants
+    too_late: dict[str, OrbitError] = field(default_factory=dict)  # the roots that had ended without being canceled
+    reached: set[str] = field(default_factory=set)  # the roots with a descendant that is unfinished or canceled
+
+    @property
+    def refused_ids(self) -> list[str]:
+        """The first of the descendants that stay unfinished because they are outside the principal's scope."""
+        return sorted({task_id for task_ids in self.refused.values() for task_id in task_ids})[:REFUSED_IDS_MAX]
 
     def task_ids(self, outcome: Outcome) -> list[str]:
         return [task_id for task_id, its_outcome in self.outcomes.items() if its_outcome is outcome]
@@ -102,17 +114,22 @@ class Cancellations:
         self.outcomes |= later.outcomes
         self.errors |= later.errors
         self.descendants += later.descendants
+        for root_id, task_ids in later.refused.items():
+            self.refused.setdefault(root_id, set()).update(task_ids)
+        self.spared |= later.spared
+        self.too_late |= later.too_late
+        self.reached |= later.reached
 
 
-def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> int:
-    """Cancels a task, and returns the number of descendants that were canceled with it. Idempotent.
+def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> Cancellations:
+    """Cancels a task. Idempotent.
 
     Raises, before any change, NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
     """
     done = cancel_tasks(principal, {task_id: cancel})
     if task_id in done.errors:
         raise done.errors[task_id]
-    return done.descendants
+    return done
 
 
 def cancel_tasks(
@@ -139,6 +156,10 @@ def cancel_tasks(
         errors = [done.errors[member] for member in chain if member in done.errors]
         if errors:
             named.errors[task_id] = errors[-1]
+        elif cancels[task_id].requires_unfinished and chain[-1] in done.too_late and done.reached.isdisjoint(chain):
+            named.errors[task_id] = done.too_late[chain[-1]]
+        for member in done.refused.keys() & chain:
+            named.refused.setdefault(task_id, set()).update(done.refused[member])
     return named
 
 
@@ -185,15 +206,6 @@ def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
     return Order(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
 
 
-class _Member(NamedTuple):
-    """A descendant of a root, as it was read without a lock."""
-
-    task_id: str
-    root_id: str
-    queue_id: str
-    state: str
-
-
 class _Pass:
     """One pass over the roots and then over their descendants, generation by generation."""
 
@@ -203,15 +215,17 @@ class _Pass:
         self._is_first = is_first
 
     def run(self, is_over: Callable[[], bool]) -> Cancellations:
-        # Every root begins as REFUSED. `_cancel_roots` overwrites that unless it has a descendant out of scope.
-        done = Cancellations(outcomes=dict.fromkeys(self._cancels, Outcome.REFUSED), errors=self._out_of_scope())
-        allowed = [task_id for task_id in self._cancels if task_id not in done.errors]
-        for batch in in_batches(allowed, BATCH_TASKS_MAX):
+        done = Cancellations()
+        for batch in in_batches(list(self._cancels), BATCH_TASKS_MAX):
             done.update(run_idempotent_transaction(partial(self._cancel_roots, batch)))
-        accepted = [task_id for task_id in allowed if task_id not in done.errors]
-        for generation in self._generations(accepted):
-            cancelable = sorted(member for member in generation if member.state in CANCELABLE)
-            for members in in_batches(cancelable, BATCH_TASKS_MAX):
+        roots = {
+            task_id: Root(cancel.covers_tree, cancel.calls.tags)
+            for task_id, cancel in self._cancels.items()
+            if cancel.scope is not Scope.TASK and task_id not in done.errors and task_id not in done.spared
+        }
+        canceled_ids = [task_id for task_id in roots if done.outcomes[task_id] is Outcome.CANCELED]
+        for generation in TreeWalk(self._principal, roots).generations(canceled_ids):
+            for members in in_batches(sorted(self._cancelable(generation, done)), BATCH_TASKS_MAX):
                 # A call stops only after it has canceled a descendant, so that each repeat makes progress.
                 if done.descendants and is_over():
                     done.outcomes |= {member.root_id: Outcome.UNFINISHED for member in generation}
@@ -219,20 +233,25 @@ class _Pass:
                 done.update(run_idempotent_transaction(partial(self._cancel_descendants, members)))
         return done
 
-    def _out_of_scope(self) -> dict[str, OrbitError]:
-        """Returns an error for each root that has a descendant which the principal may not cancel."""
-        errors: dict[str, OrbitError] = {}
-        if self._is_first and self._principal.queue_scope is not None:
-            for generation in self._generations(list(self._cancels)):
-                for member in generation:
-                    if member.state in CANCELABLE and not self._principal.in_scope(member.queue_id):
-                        errors[member.root_id] = outside_scope()
-        return errors
+    def _cancelable(self, generation: Sequence[Member], done: Cancellations) -> list[Member]:
+        """Returns the members that the principal can cancel, and notes the others in `done`."""
+        cancelable = []
+        for member in generation:
+            if member.state in CANCELABLE or (member.state == TaskState.CANCELED and member.superseded_by is None):
+                done.reached.add(member.root_id)
+            if member.state not in CANCELABLE:
+                continue
+            if self._principal.in_scope(member.queue_id):
+                cancelable.append(member)
+            else:
+                done.refused.setdefault(member.root_id, set()).add(member.task_id)
+        return cancelable
 
     def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:
         """Checks and cancels a batch of roots, without their descendants."""
         done = Cancellations()
         ledger = Ledger(tx)
+        merged_calls.lock_unique_keys_of([task_id for task_id in task_ids if self._cancels[task_id].calls.tags])
         locked = lock(tx, task_ids)
         rows = []
         for task_id in task_ids:
@@ -245,20 +264,48 @@ class _Pass:
             except OrbitError as error:
                 done.errors[task_id] = error
                 continue
+            if row.state in FINAL_STATES and row.state is not TaskState.CANCELED:
+                message = f"a task that is {row.state.value} cannot be canceled"
+                done.too_late[task_id] = wrong_state(row, "cannot be canceled", message)
             # With `spares_root`, the root is left alone. But if it was already asked to stop, it still takes part, so
             # that the request can get the tree mark.
             if not cancel.spares_root or row.cancel_requested_at is not None:
                 rows.append(row)
+        done.spared = self._spared_roots(rows)
+        # A spared task has its outcome in the final pass, which a filter makes over the same task again.
+        done.outcomes |= {task_id: Outcome.DEFERRED for task_id in done.spared if not self._cancels[task_id].is_final}
+        rows = [row for row in rows if row.task_id not in done.spared]
         done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)
         ledger.flush()
         return done
 
-    def _cancel_descendants(self, members: Sequence[_Member], tx: Tx) -> Cancellations:
+    def _spared_roots(self, rows: Sequence[TaskRow]) -> set[str]:
+        """Withdraws the calls that the cancels mean, and returns the locked roots that must not be canceled.
+
+        Those are the tasks that other calls want, and the children that a tag or a parent selects, but that undo the
+        work of that parent.
+        """
+        calls_by_task = {
+            row.task_id: self._cancels[row.task_id].calls
+            for row in rows
+            if self._cancels[row.task_id].calls != Calls() and row.state is not TaskState.CANCELED
+        }
+        withdrawn_from = []
+        for task_id, merge_id in merged_calls.merge_ids(calls_by_task).items():
+            if merged_calls.withdraw(merge_id, task_id, calls_by_task[task_id]):
+                withdrawn_from.append(merge_id)
+        wanted = {task.task_id for task in merged_calls.shared_tasks(withdrawn_from).values() if task.is_wanted}
+        children = [row.task_id for row in rows if row.parent_task_id and row.task_id in calls_by_task]
+        selected = [task_id for task_id in children if not calls_by_task[task_id].references]
+        undoing = with_ids(Child, selected).filter(is_undo=True).values_list("pk", flat=True)
+        return wanted.intersection(calls_by_task).union(undoing)
+
+    def _cancel_descendants(self, members: Sequence[Member], tx: Tx) -> Cancellations:
         """Cancels a batch of descendants. The root of each one that is deferred gets the outcome DEFERRED."""
         ledger = Ledger(tx)
         root_ids = {member.task_id: member.root_id for member in members}
         locked = lock(tx, root_ids).values()
-        rows = [row for row in locked if row.state in CANCELABLE and self._principal.in_scope(row.queue_id)]
+        rows = [row for row in locked if row.state in CANCELABLE]
         not_yet_asked = {row.task_id for row in rows if row.cancel_requested_at is None}
         cancels = {task_id: self._cancels[root_id] for task_id, root_id in root_ids.items()}
         outcomes = self._cancel_locked(ledger, rows, cancels)
@@ -290,53 +337,6 @@ class _Pass:
             return False
         (cancel,) = self._cancels.values()
         return cancel.scope is Scope.TASK and cancel.is_final
-
-    def _generations(self, root_ids: Sequence[str]) -> Iterator[list[_Member]]:
-        """Yields the descendants, level by level.
-
-        A cancel with the scope TREE also follows replays: the replay of a descendant is one level below its original.
-        """
-        # `parents` and `replays` map task IDs to their roots.
-        parents = {task_id: task_id for task_id in root_ids if self._cancels[task_id].scope is not Scope.TASK}
-        # A root may itself be a replay that has inherited children. Those are still linked to the original task, so the
-        # original counts as a parent too.
-        parents |= self._continued_originals([task_id for task_id in parents if self._cancels[task_id].covers_tree])
-        replays: dict[str, str] = {}
-        while parents:
-            generation = []
-            next_replays = {}
-            for parent_id, task_id, queue_id, state, replayed_as in self._children_and_replays(parents, replays):
-                root_id = replays.get(task_id) or parents[parent_id]
-                generation.append(_Member(task_id, root_id, queue_id, state))
-                if replayed_as and self._cancels[root_id].covers_tree:
-                    next_replays[replayed_as] = root_id
-            yield generation
-            parents = {member.task_id: member.root_id for member in generation}
-            replays = next_replays
-
-    def _continued_originals(self, root_ids: Sequence[str]) -> dict[str, str]:
-        """Returns the originals from which the roots have inherited children, each mapped to its root."""
-        originals: dict[str, str] = {}
-        for batch in in_batches(root_ids):
-            replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)
-            for root_id in replays:
-                with reading() as tx:
-                    originals |= dict.fromkeys(with_continued_originals(tx.rows, root_id), root_id)
-        return originals
-
-    def _children_and_replays(self, parent_ids: Collection[str], replay_ids: Collection[str]) -> list[Any]:
-        """Returns (parent_id, task_id, queue_id, state, replayed_as) of the parents' children and of the replays."""
-        rows: list[Any] = []
-        with reading() as tx:
-            for batch in in_batches(list(parent_ids)):
-                rows += tx.rows(
-                    f"SELECT c.parent_id, t.task_id, t.queue_id, t.state, t.replayed_as FROM {children_sql(tx)}"
-                    f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.namespace_id = %s",
-                    [*batch, self._principal.namespace_id],
-                )
-        for batch in in_batches(list(replay_ids)):
-            rows += with_ids(Task, batch).values_list("parent_task_id", "task_id", "queue_id", "state", "replayed_as")
-        return rows
 
 
 def _check_root(row: TaskRow, cancel: Cancel) -> None:

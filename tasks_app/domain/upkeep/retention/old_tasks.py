@@ -15,10 +15,11 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.upkeep.retention import queries, workflow_children
+from tasks_app.domain.upkeep.retention import queries, task_trees, workflow_children
 from tasks_app.domain.upkeep.retention.kind import US_PER_DAY, Found, assumed_now
 from tasks_app.domain.upkeep.retention.pacing import ROWS_MAX
 from tasks_app.domain.upkeep.retention.queries import delete_statement
+from tasks_app.domain.upkeep.retention.task_trees import ExpiredTask
 from tasks_app.models import Child, SequencePlace, Task
 
 
@@ -37,7 +38,7 @@ def dead_letters_days() -> int:
 
 
 def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the expired tasks that no replay, sequence or parent still needs."""
+    """Finds the expired tasks that no replay, sequence, parent or descendant still needs."""
     now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)  # the cutoff plus the period, usually the present
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
@@ -45,6 +46,8 @@ def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
     needed = _with_existing_replay(tasks) | _halting_a_sequence(tasks)
     expired = [task for task in tasks if _has_expired(task, now_us) and task.task_id not in needed]
+    live_tops = _with_live_descendants(tx, expired, now_us)
+    expired = [task for task in expired if task.task_id not in live_tops]
     task_ids = _first_within_attempt_limit(expired)
     if len(task_ids) < len(expired):  # The next batch must find the rest again.
         continue_after = task_ids[-1]
@@ -54,6 +57,13 @@ def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 def _has_expired(task: _OldTask, now_us: int) -> bool:
     days = settings.ORBIT.retain_tasks_days if task.attention is None else dead_letters_days()
     return task.finished_at is not None and task.finished_at < now_us - days * US_PER_DAY
+
+
+def _with_live_descendants(tx: Tx, tasks: Sequence[_OldTask], now_us: int) -> set[str]:
+    """Returns the IDs of the tasks at the top of a tree in which another task has not expired."""
+    is_live = "t.finished_at IS NULL OR t.finished_at >= %s OR (t.attention IS NOT NULL AND t.finished_at >= %s)"
+    cutoffs = [now_us - days * US_PER_DAY for days in (settings.ORBIT.retain_tasks_days, dead_letters_days())]
+    return task_trees.tops_of_live_trees(tx, [task.task_id for task in tasks if task.attempts], is_live, cutoffs)
 
 
 def _with_existing_replay(tasks: Sequence[_OldTask]) -> set[str]:
@@ -116,27 +126,29 @@ def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     """Deletes the tasks, and audits the number of dead letters. It skips tasks that another transaction has locked."""
     unlocked = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
-    rows = unlocked.order_by("pk").values_list("pk", "namespace_id", "attention", "tags")
-    if not rows:
+    rows = unlocked.order_by("pk").values_list("namespace_id", "attention", *ExpiredTask._fields, named=True)
+    tasks = task_trees.detach(tx, [ExpiredTask(*columns) for _, _, *columns in rows])
+    if not tasks:
         return 0
-    dead_letters = Counter(namespace_id for _, namespace_id, attention, _ in rows if attention is not None)
+    deleted_ids = {task.task_id for task in tasks}
+    dead_letters = Counter(row.namespace_id for row in rows if row.attention is not None and row.task_id in deleted_ids)
     for namespace_id, count in dead_letters.items():
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", namespace_id, namespace_id=namespace_id, data=data)
-    tags_by_task = {task_id: tags for task_id, *_, tags in rows}
-    delete_failures = delete_statement("orbit_failure", "task_id", list(tags_by_task))
-    return delete_locked_tasks(tx, tags_by_task, run_first=[delete_failures])
+    delete_failures = delete_statement("orbit_failure", "task_id", list(deleted_ids))
+    return delete_locked_tasks(tx, tasks, run_first=[delete_failures])
 
 
-def delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None], *, run_first: Sequence[Query]) -> int:
+def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequence[Query]) -> int:
     """Deletes the tasks and the rows that belong to them in one round trip, and returns the number of tasks."""
-    task_ids = list(tags_by_task)
-    tagged_ids = [task_id for task_id, tags in tags_by_task.items() if tags is not None]
+    task_ids = [task.task_id for task in tasks]
+    tagged_ids = [task.task_id for task in tasks if task.tags is not None]
     statements = list(run_first)
     if tagged_ids:
         statements.append(delete_statement("orbit_task_tag", "task_id", tagged_ids))
-    for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry"):
+    for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry", "orbit_descendant"):
         statements.append(delete_statement(table, "task_id", task_ids))
     statements.append(delete_statement("orbit_child", "child_id", task_ids))
+    statements.append(delete_statement("orbit_pruned_children", "parent_id", task_ids))
     statements.append(delete_statement("orbit_task", "task_id", task_ids))
     return tx.script(statements)[-1]

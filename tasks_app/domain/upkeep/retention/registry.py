@@ -1,9 +1,9 @@
 """Lists the kinds of rows that retention deletes, in the order in which a round deletes them.
 
 kind              kept for ORBIT_RETAIN_…   counted from      and at least until
-tasks             TASKS                     the task's end    its replay is deleted, and its parent has ended
+tasks             TASKS                     the task's end    its replay is deleted, and its tree does not need it
   dead letters    DEAD_LETTERS, if longer   the task's end    it no longer halts a sequence
-succeeded         SUCCEEDED                 the task's end    no parent, child or webhook needs it
+succeeded         SUCCEEDED                 the task's end    no parent, descendant or webhook needs it
 events            EVENTS                    the event         the task has ended
 task logs         TASK_LOGS                 the attempt's start
 receipts          RECEIPTS                  acceptance        the task has ended
@@ -14,6 +14,8 @@ bursts            no period                                   the newest task of
 unique keys       no period                                   the task that has the key has ended
 sequences         no period; see `find_outdated_sequences`
 joined calls      TASKS                     the call          the task is deleted
+merged calls      one day                   the task's end
+merges            one day                   the task's end
 audit             AUDIT                     the entry
 submission audit  SUBMISSION_AUDIT          the entry         the task has ended
 cancels           AUDIT                     the creation of the standing cancel
@@ -99,6 +101,8 @@ _BUILT_IN_KINDS = (
         deleting_from("orbit_joined_call", "call_id"),
         Scan.FROM_LAST_ROUND,
     ),
+    simple_kinds.expiring_with_shared_task("merged calls", "orbit_merged_call", "row_id"),
+    simple_kinds.expiring_with_shared_task("merges", "orbit_merge", "merge_id"),
     expiring_by_age("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days),
     Kind(
         "submission audit",

@@ -92,6 +92,21 @@ def find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     return Found([call_id for call_id, task_id in rows if task_id not in existing], continue_after)
 
 
+def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
+    """Defines a kind of row that belongs to a merge, until the task that does the merge's work has ended."""
+
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+        # One statement reads the merge and its task, because a debounced call ends one task and names the next.
+        is_needed = (
+            "(SELECT COUNT(*) FROM orbit_merge m JOIN orbit_task t ON t.task_id = m.task_id"
+            f" WHERE m.merge_id = {table}.merge_id AND (t.finished_at IS NULL OR t.finished_at >= {cutoff:d}))"
+        )
+        rows, continue_after = queries.oldest_rows(tx, table, id_column, is_needed, after, cutoff, size)
+        return Found([row_id for row_id, needed in rows if not needed], continue_after)
+
+    return Kind(name, lambda: 1, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)
+
+
 def find_outdated_sequences(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Finds the sequences that are stuck, because a server before 1.9.0 ended their head without starting the next."""
     sequence_ids, continue_after = sequences.find_outdated(tx, after, cutoff, size)

@@ -6,6 +6,7 @@ if succeeded tasks are kept like all others, and stores the highest ID that was 
 """
 
 from collections.abc import Collection, Sequence
+from typing import Final
 
 from django.conf import settings
 from django.db.models import Q, QuerySet
@@ -16,14 +17,17 @@ from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tasks.queries.replay_order import in_batches
-from tasks_app.domain.upkeep.retention import queries, short_history
+from tasks_app.domain.upkeep.retention import queries, short_history, task_trees
 from tasks_app.domain.upkeep.retention.kind import US_PER_DAY, Found, assumed_now
 from tasks_app.domain.upkeep.retention.old_tasks import delete_locked_tasks
 from tasks_app.domain.upkeep.retention.pacing import ROWS_MAX
 from tasks_app.domain.upkeep.retention.queries import delete_statement
 from tasks_app.domain.upkeep.retention.submission_audit import SUBMISSION_ACTIONS, SUBMISSION_ACTORS
+from tasks_app.domain.upkeep.retention.task_trees import ExpiredTask
 from tasks_app.models import AuditEntry, Event, Operation, Task, Webhook
 from tasks_app.states import TaskState
+
+_IS_LIVE: Final = "t.state <> 'SUCCEEDED' OR t.finished_at >= %s"  # The parameter is the cutoff.
 
 
 def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
@@ -58,11 +62,12 @@ def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 def delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     """Deletes the tasks with their history. It skips tasks that another transaction has locked."""
-    tags_by_task = dict(with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", "tags"))
-    locked_ids = list(tags_by_task)
-    if not locked_ids:
+    rows = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list(*ExpiredTask._fields)
+    tasks = task_trees.detach(tx, [ExpiredTask(*row) for row in rows])
+    if not tasks:
         return 0
-    deleted = delete_locked_tasks(tx, tags_by_task, run_first=_delete_history_statements(tx, locked_ids))
+    locked_ids = [task.task_id for task in tasks]
+    deleted = delete_locked_tasks(tx, tasks, run_first=_delete_history_statements(tx, locked_ids))
     short_history.note_deleted(max(locked_ids))  # Last, because it locks a row that relays' requests update too.
     return deleted
 
@@ -79,12 +84,13 @@ def _needed_attention(task_ids: Collection[str]) -> set[str]:
 
 
 def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) -> set[str]:
-    """Returns the tasks that must stay for now, because of a parent, a child or a webhook."""
+    """Returns the tasks that must stay for now, because of a parent, a descendant or a webhook."""
     if not parent_by_task:
         return set()
     return {
         *_needed_by_parents(parent_by_task, cutoff),
         *_needed_by_children(tx, parent_by_task, cutoff),
+        *task_trees.tops_of_live_trees(tx, parent_by_task, _IS_LIVE, [cutoff]),
         *_needed_by_webhooks(parent_by_task),
     }
 
@@ -99,14 +105,11 @@ def _needed_by_parents(parent_by_task: dict[str, str | None], cutoff: int) -> li
 
 
 def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[str]:
-    """Returns the tasks with a child that has not succeeded before the cutoff.
-
-    Canceling a task with its descendants follows the links from parents to children, so no link may be missing.
-    """
+    """Returns the tasks with a child that has not succeeded before the cutoff. An operator may look for its parent."""
     # `children_sql` joins the links between parents and children, as `c`, with the children, as `t`.
     rows = tx.rows(
         f"SELECT DISTINCT c.parent_id FROM {children_sql(tx)}"
-        f" WHERE c.parent_id IN ({dialect.placeholders(task_ids)}) AND (t.state <> 'SUCCEEDED' OR t.finished_at >= %s)",
+        f" WHERE c.parent_id IN ({dialect.placeholders(task_ids)}) AND ({_IS_LIVE})",
         [*task_ids, cutoff],
     )
     return [task_id for (task_id,) in rows]

@@ -205,7 +205,7 @@ def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
     a suspended task that has such a request.
     """
     try:
-        DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome)
+        DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome, children=False)
     except PermissionDenied as error:
         reason = f"{ending.outcome}, and the worker may not cancel tasks"
         records.failed_without_result(ctx.task.handler, ctx.task.task_id, reason)

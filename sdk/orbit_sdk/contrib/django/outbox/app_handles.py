@@ -34,7 +34,7 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.shared.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.batches import prefix_call_index
-from orbit_sdk.tasks.controls import Control, DirectControl
+from orbit_sdk.tasks.controls import Control, DirectControl, check_cancel
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.repeated_calls import Definition
@@ -167,14 +167,15 @@ class OutboxHandle(TaskHandle[Any]):
         with outbox.reporting_whole_timeout(timeout):
             return super().get(seconds_left)
 
-    def cancel(self, reason: str | None = None) -> Task | None:
+    def cancel(self, reason: str | None = None, *, children: bool | None = None) -> Task | None:
         """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""
+        check_cancel(reason, children)
         entry = outbox.find(self.reference)
         if entry is not None and entry.task_id:
             # If this direct request fails, the base class stores the cancel for a relay, through `_control`.
             with suppress(OutcomeUnknown, Unavailable, ConfigError), without_retries():
-                return DirectControl(self._client, entry.task_id).cancel(reason)
-        return super().cancel(reason)
+                return DirectControl(self._client, entry.task_id, self.reference).cancel(reason, children=children)
+        return super().cancel(reason, children=children)
 
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
         """Return the Orbit task ID and the remainder of `timeout`, once the task has been sent.

@@ -43,15 +43,11 @@ class OutboxControl:
         self._destination = destination
         self._alias = entries.database()
 
-    def cancel(self, reason: str | None) -> Task | None:
-        return self._cancel(reason)
-
-    def cancel_tree(self, reason: str | None) -> Task | None:
-        """Cancel the task together with its descendants."""
-        return self._cancel(tree_cancels.payload_of(reason))
-
-    def _cancel(self, payload: str | tree_cancels.Payload | None) -> Task | None:
+    def cancel(self, reason: str | None, *, children: bool | None) -> Task | None:
         """Store a cancel. Return the task if the cancel could be delivered at once, or else None."""
+        payload: str | tree_cancels.Payload | None = reason
+        if children is not False:
+            payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=children is None)
         is_autocommit = self._is_autocommit()  # The answer would always be false inside the block below.
         with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)  # On SQLite, this takes the write lock before the first read.

@@ -38,9 +38,7 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
     with transaction.atomic(using=alias):
         entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
         targets = _find_targets(reader, tag, destination)
-        payload = tree_cancels.payload_of(reason)
-        # The scope TAGGED makes Orbit cancel a task's descendants even if the task itself has become UNKNOWN meanwhile.
-        payload["tree"]["scope"] = "TAGGED"
+        payload = tree_cancels.payload_of(reason, scope="TAGGED", tag=tag)
         for first in range(0, len(targets), CANCELS_MAX):
             cancels.store(dict(targets[first : first + CANCELS_MAX]), payload, destination)
 

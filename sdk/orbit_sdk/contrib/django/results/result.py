@@ -1,6 +1,6 @@
 """Defines `OrbitTaskResult`, which extends Django's result with the task's state in Orbit, waiting and canceling.
 
-`building.py` creates the instances. `Controls`, which App tasks share, provides `signal` and the basic `cancel`.
+`building.py` creates the instances. `Controls`, which App tasks share, provides `signal` and `cancel`.
 """
 
 from abc import abstractmethod
@@ -18,10 +18,9 @@ from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.tenants import current_scope
 from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
-from orbit_sdk.errors import ApiError, InvalidRequest
+from orbit_sdk.errors import ApiError
 from orbit_sdk.models.children import ChildCounts
-from orbit_sdk.models.tasks import Task
-from orbit_sdk.tasks.controls import Control, Controls, DirectControl, Progress, check_reason
+from orbit_sdk.tasks.controls import Control, Controls, DirectControl, Progress
 from orbit_sdk.tasks.reading import TaskReader
 
 T = TypeVar("T")
@@ -123,25 +122,6 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     async def wait_async(self, timeout: float | None = None) -> Self:  # noqa: ASYNC109 (as in `wait`)
         """The async form of `wait`. It polls at least once a second, and occupies no thread between polls."""
         return await poll_task(self.id, lambda: self._in_thread(lambda: self.wait(0)), timeout)
-
-    def cancel(self, reason: str | None = None, *, children: bool = False) -> Task | None:
-        """Cancel the task. A running task is asked to stop.
-
-        Returns the task, or None if the request was stored in the outbox for a relay to deliver. Raises
-        FailedPrecondition if the task has finished in another state or its outcome is unknown.
-
-        With `children`, all its descendants are canceled too, and it is no error if the task itself has finished.
-        """
-        if not isinstance(children, bool):
-            raise InvalidRequest("children", "must be True or False")
-        if not children:
-            return Controls.cancel(self, reason)
-        check_reason(reason)
-        return self._control().cancel_tree(reason)
-
-    async def acancel(self, reason: str | None = None, *, children: bool = False) -> Task | None:
-        """The async form of `cancel`."""
-        return await self._in_thread(lambda: self.cancel(reason, children=children))
 
     def child_counts(self) -> ChildCounts:
         """Count the task's direct children by outcome, without loading them."""

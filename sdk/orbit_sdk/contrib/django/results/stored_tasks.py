@@ -20,7 +20,7 @@ from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.shared.child_counts import count_children
-from orbit_sdk.shared.tag_index import Query, TagIndex, Wanted, ids_query
+from orbit_sdk.shared.tag_index import Query, TagIndex, Wanted, ids_query, shared_tasks_sql
 from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
@@ -118,14 +118,19 @@ class StoredTasks:
         return [_found_task(row, attempts_by_task[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
-        """Map the ID of each cancelable task with the tag to its parent's ID."""
+        """Map the ID of each cancelable task with the tag to its parent's ID.
+
+        This includes a debounced or unique task that lacks the tag, but does the work of a call that has it.
+        """
         # `_matching_ids` ignores the search's own limit, and None means no limit.
         query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
         if query is None:
             return None
         sql, values = query
         rows = self._tables.rows(f"SELECT found.task_id, {_PARENT_ID} AS parent_id FROM ({sql}) found", *values)
-        return {row["task_id"]: row["parent_id"] for row in rows} or None
+        shared = self._select(shared_tasks_sql(_NAMESPACE_ID, "{orbit}"), [*self._names, tag])
+        parent_ids = {row["task_id"]: row["parent_id"] for row in rows}
+        return parent_ids | dict.fromkeys(task_id for task_id, _ in shared if task_id not in parent_ids) or None
 
     def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
         """Return the query for the IDs of the matching tasks, or None if there can be none.

@@ -88,13 +88,8 @@ class _ResumingControl(DirectControl):
         super().__init__(orbit, task_id)
         self._orbit = orbit
 
-    def cancel(self, reason: str | None) -> Task:
-        task = super().cancel(reason)
-        self._orbit.run_root()
-        return task
-
-    def cancel_tree(self, reason: str | None) -> Task:
-        task = super().cancel_tree(reason)
+    def cancel(self, reason: str | None, *, children: bool | None = None) -> Task:
+        task = super().cancel(reason, children=children)
         self._orbit.run_root()
         return task
 
@@ -106,11 +101,9 @@ class _ResumingControl(DirectControl):
 class _FinishedControl:
     """Answers cancels and signals for a task that Django itself ran, which has ended when `enqueue()` returns."""
 
-    def cancel(self, reason: str | None) -> None:
-        self._refuse()
-
-    def cancel_tree(self, reason: str | None) -> None:
-        """Do nothing, because such a task has no children."""
+    def cancel(self, reason: str | None, *, children: bool | None) -> None:
+        if not children:
+            self._refuse()
 
     def signal(self, name: str, payload: Any) -> None:
         self._refuse()

@@ -18,7 +18,6 @@ from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
-from tasks_app.errors import PermissionDenied
 from tasks_app.rules.attempt_items import Answer, Wait
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import hints
@@ -160,18 +159,18 @@ def test_a_family_is_canceled_and_an_unknown_member_keeps_its_state(tenant: Tena
     f.finish(unknown, Report.UNKNOWN, error_code="X", error_message="x")
     revision = f.row(parent_id).revision
     canceled = cancel_task(tenant.principal, parent_id, Cancel(SYSTEM, scope=Scope.CHILDREN, revision=revision))
-    assert canceled == 3
+    assert canceled.descendants == 3
     assert [f.state(task_id) for task_id in (parent_id, grandchild)] == [TaskState.CANCELED] * 2
     assert f.row(running).cancel_requested_at is not None
     assert f.state(unknown) is TaskState.UNKNOWN
 
 
-def test_a_family_with_a_task_out_of_scope_is_left_alone(tenant: Tenant):
+def test_a_family_is_canceled_without_its_task_out_of_scope(tenant: Tenant):
     parent_id, (running,) = family(tenant, 1)
-    f.submit_child(tenant, running, queue_id=tenant.queue())
+    outside = f.submit_child(tenant, running, queue_id=tenant.queue())
     narrow = f.make_credential(tenant, queue_ids=[tenant.queue_id])
-    with f.refused(PermissionDenied):
-        cancel_task(narrow, parent_id, Cancel(SYSTEM, scope=Scope.CHILDREN, revision=f.row(parent_id).revision))
+    done = cancel_task(narrow, parent_id, Cancel(SYSTEM, scope=Scope.CHILDREN, revision=f.row(parent_id).revision))
+    assert (done.refused_ids, f.state(parent_id), f.state(outside)) == ([outside], TaskState.CANCELED, TaskState.READY)
 
 
 @pytest.mark.server_only("on SQLite one writer is let in at a time")

@@ -31,7 +31,7 @@ from orbit_sdk.contrib.django.outbox.relay.outages import Outage
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
-from orbit_sdk.encoding.wire import Answer, Call, post, without_none
+from orbit_sdk.encoding.wire import Answer, Call, post
 from orbit_sdk.errors import (
     ApiError,
     Conflict,
@@ -47,9 +47,9 @@ from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.shared.outbox import commands, schedules, too_old
-from orbit_sdk.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest, RoundDelivery
+from orbit_sdk.shared.outbox.bulk_cancels import CancelAnswer, RoundDelivery
 from orbit_sdk.shared.outbox.commands import Command
-from orbit_sdk.shared.outbox.tree_cancels import is_tree, reason_in
+from orbit_sdk.shared.outbox.tree_cancels import CancelRequest, out_of_scope_message
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 
@@ -190,11 +190,20 @@ class CommandRelay(RoundDelivery[Task]):
     def _signal(self, task_id: str, name: str, payload: str) -> None:
         DirectControl(self._client, task_id).signal(name, decode(payload, numbers=Numbers.LITERAL))
 
-    def _cancel(self, task_id: str, payload: str) -> Task:
-        """Cancel one task. The command's `payload` has the reason, and says whether to include the descendants."""
-        if is_tree(payload):
-            return self._client.cancel_task_tree(task_id, reason=reason_in(payload))
-        return DirectControl(self._client, task_id).cancel(decode(payload))
+    def _cancel(self, task_id: str, request: CancelRequest) -> Task:
+        """Cancel one task. Raises PermissionDenied afterwards if the credential may not cancel some descendants."""
+        if request.scope == "TASK":
+            return DirectControl(self._client, task_id).cancel(request.reason, children=False)
+        task = self._client.cancel_task_tree(
+            task_id,
+            reason=request.reason,
+            require_unfinished=request.require_unfinished,
+            call=next(iter(request.calls), None),
+            tag=next(iter(request.tags), None),
+        )
+        if task.refused:
+            raise self._denied(out_of_scope_message(len(task.refused)))
+        return task
 
     def _unknown_field(self, name: str) -> Exception:
         """Return the error for a command that a newer release has written, and this one cannot deliver."""
@@ -219,12 +228,8 @@ class CommandRelay(RoundDelivery[Task]):
     def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
         """Cancel several tasks in one request. Return an answer for each task that Orbit handled."""
         try:
-            try:
-                return self._client.call(_cancels_request(requests, with_scope=True))
-            except InvalidArgument:  # Servers before 1.10 take only plain cancels.
-                plain = {task_id: request for task_id, request in requests.items() if request.scope == "TASK"}
-                return self._client.call(_cancels_request(plain, with_scope=False)) if plain else {}
-        except OrbitError as error:  # Servers before 1.8 lack the route.
+            return self._client.call(_cancels_request(requests))
+        except OrbitError as error:  # Sending each cancel alone finds its own error.
             _log.debug("Cancels are delivered one by one: %s", error)
             return {}
 
@@ -236,23 +241,21 @@ class _Handled:
     task_id: str
     refusal: str | None  # None if Orbit did not refuse the cancel
     pending: str | None = None  # DEFERRED or UNFINISHED, if the cancel has to be sent again
+    refusal_code: str | None = None
 
 
-def _cancels_request(requests: Mapping[str, CancelRequest], *, with_scope: bool) -> Call[dict[str, CancelAnswer]]:
-    """Build the request that cancels several tasks.
-
-    A cancel's `scope` is TASK, unless it includes the descendants. Servers before 1.10 know neither `scope` nor
-    `defer`, so both are sent only if `with_scope` is set.
-    """
-    tasks = []
-    for task_id, request in requests.items():
-        scope = {"scope": request.scope, "defer": request.defer} if with_scope else {}
-        tasks.append(without_none({"task_id": task_id, "reason": request.reason, **scope}))
+def _cancels_request(requests: Mapping[str, CancelRequest]) -> Call[dict[str, CancelAnswer]]:
+    """Build the request that cancels several tasks. Members that are empty or false are left out."""
+    tasks = [
+        {"task_id": task_id, **{name: value for name, value in request._asdict().items() if value}}
+        for task_id, request in requests.items()
+    ]
     return post("/v1/outbox:cancel", {"tasks": tasks}, _read_answers)
 
 
 def _read_answers(answer: Answer) -> dict[str, CancelAnswer]:
-    return {item.task_id: CancelAnswer(item.refusal, item.pending) for item in answer.member("items", list[_Handled])}
+    items = answer.member("items", list[_Handled])
+    return {item.task_id: CancelAnswer(item.refusal, item.pending, item.refusal_code) for item in items}
 
 
 def _placeholder(request: str) -> SubmitTask:

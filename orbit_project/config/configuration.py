@@ -322,7 +322,7 @@ class Configuration:
     metrics_token: str | None = _setting(
         values.text(16, 512),
         None,
-        "The bearer token that Prometheus must send to read /metrics from another machine or through a proxy",
+        "The bearer token that Prometheus must send to read /metrics",
         secret=True,
     )
     site_url: str | None = _setting(

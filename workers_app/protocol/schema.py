@@ -438,6 +438,7 @@ def _task(attempt_description: str) -> Schema:
             "parent_task_id": ref("id"),
             "traceparent": STRING,
             "origin": STRING,
+            "first_task_id": ref("id"),
             "sequence_key": ref("name"),
             "tags": {"type": "array", "items": ref("name")},
             "sensitive": described({"const": True}, "Keep the payload out of logs, errors and progress messages."),

@@ -148,6 +148,7 @@ def _task(
         parent_task_id=task.parent_task_id if may_see_parent else None,
         traceparent=claimed.traceparent,
         origin=origin_of(task.task_id, task.origin),
+        first_task_id=task.first_task_id,
         sequence_key=task.sequence_key,
         tags=decode_tags(task.tags) or None,
         sensitive=True if task.is_sensitive else None,

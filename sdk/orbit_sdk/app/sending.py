@@ -19,6 +19,7 @@ from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key
@@ -86,6 +87,7 @@ def send(
     `legacy_form` builds what earlier releases sent for the same call. It is tried if `key` already has other content,
     because such a release may have used the key.
     """
+    key = key or workflow_calls.next_key(task.handler, task.payload)
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:
@@ -120,6 +122,7 @@ def send_many(
     app: App, submissions: Sequence[Submission], *, legacy_form: LegacyForm, definition: Definition
 ) -> list[TaskHandle[Any]]:
     """Like `send` for each submission, with few statements or requests."""
+    submissions = [(key or workflow_calls.next_key(task.handler, task.payload), task) for key, task in submissions]
     if app.config.outbox:
         # Checking the first is enough. The others differ only in their arguments and keys, which are checked already.
         for _, task in submissions[:1]:
@@ -184,9 +187,10 @@ def project_client(app: App) -> OrbitClient | None:
 
 async def in_thread(app: App, function: Callable[[], T]) -> T:
     """Call `function` without blocking the event loop. With the outbox, it runs in Django's database thread."""
-    if app.config.outbox:
-        return await _registered_outbox().writer.in_database_thread(function)
-    return await asyncio.to_thread(function)
+    with workflow_calls.from_coroutine():
+        if app.config.outbox:
+            return await _registered_outbox().writer.in_database_thread(function)
+        return await asyncio.to_thread(function)
 
 
 def _registered_outbox() -> Outbox:

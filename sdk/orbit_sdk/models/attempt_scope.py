@@ -4,7 +4,7 @@ The worker calls `begin` for each attempt, which may set the *restore token*. Af
 backup, a task may run again and repeat its submissions. The submissions then carry the attempt's fencing token as their
 restore token, which tells Orbit that they may be repeats.
 
-Atomic tasks and sensitive tasks add the other values of `Scope` with `entered`.
+Workflows, atomic tasks and sensitive tasks add the other values of `Scope` with `entered`.
 """
 
 import concurrent.futures
@@ -35,6 +35,7 @@ class Scope(NamedTuple):
     # or None if the work has ended.
     defer_child: Callable[[str, Any], Any] | None = None
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
+    workflow_caller: Any = None  # In a workflow, `workflow_calls.py` derives the keys of new tasks from this.
     activate_tenant: Callable[[], AbstractContextManager[None]] | None = None  # around each call in a thread pool
 
 

@@ -141,4 +141,5 @@ def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
     # `<digest>:<seconds>`. A server derives the digest from the idempotency key, because a restore from a backup can
     # give a task a new ID. There are no restores here, so the first task's ID serves as the digest.
     origin = f"{first.task_id}:0"
+    offer["first_task_id"] = task.first_task_id
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

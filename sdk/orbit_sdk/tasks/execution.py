@@ -19,11 +19,13 @@ from typing import Any
 
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.databases.guard import guard_connections, waiting_for_database
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.enqueues import keyed_enqueues
 from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
 from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, prevailing_snooze
 from orbit_sdk.worker.running.django_project import load_django_project
@@ -62,14 +64,15 @@ def attempt(
     task_error: BaseException | None = None  # what the function raised, before any middleware replaced it
     has_returned = False
     try:
-        with ExitStack() as entered:
+        with workflow_calls.unkeyed(), ExitStack() as entered:
             for factory in middleware:
                 entered.enter_context(_Unsuppressed(factory(task_context or ctx)))
             try:
                 # If the function runs past its timeout, its stack is logged. If it cannot connect to the main database,
                 # it keeps trying for a while.
                 with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancel_reason is not None):
-                    yield
+                    with keyed_enqueues(ctx, when=bool(options.steps)):
+                        yield
                     has_returned = True
             except BaseException as error:
                 task_error = error

@@ -22,7 +22,7 @@ from tasks_app.admin.display.json_viewer import TOKEN
 from tasks_app.admin.display.typed_values import unmarked
 from tasks_app.models import Handler, Task
 from tasks_app.shared.celery_calls import SHOWN_MARK, VERSION, celery_call
-from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key, label_of
+from tasks_app.shared.generated_keys import is_generated_key, label_of
 
 READ_CHARACTERS_MAX: Final = 2000
 VALUE_CHARACTERS_MAX: Final = 40  # A UUID fits.
@@ -107,8 +107,7 @@ def arguments_text(start: str) -> str:
 
 def chosen_key(key: str | None) -> str | None:
     """Returns the idempotency key as its caller wrote it, or None if Orbit generated it."""
-    # These two kinds of key are the random ones that the SDK generates, without and with an outbox.
-    if not key or is_direct_key(key) or is_outbox_key(key):
+    if not key or is_generated_key(key):
         return None
     derived = _DERIVED_KEY.fullmatch(key)
     return derived["chosen"] if derived else key

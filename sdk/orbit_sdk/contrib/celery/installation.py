@@ -15,7 +15,7 @@ from celery.utils.imports import instantiate
 from celery.worker import WorkController
 from kombu.transport import TRANSPORT_ALIASES
 
-from orbit_sdk.contrib.celery import internals, published
+from orbit_sdk.contrib.celery import internals, published, workflow_ids
 from orbit_sdk.contrib.celery.broker import SCHEME, uses_orbit
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.logfile import LogFile
@@ -37,6 +37,7 @@ def install() -> None:
     internals.remember_declared("orbit")  # Keep each task's own `orbit` options, which annotations would overwrite.
     internals.choose_worker_class(_worker_for)
     published.watch()  # Keep each message's unserialized body while it is sent, to look for secret arguments.
+    workflow_ids.install()
     signals.worker_init.connect(_refuse_other_worker)
     signals.beat_init.connect(_prepare_beat)
 

@@ -18,7 +18,7 @@ from functools import partial
 from celery import Celery
 from django.db import transaction
 
-from orbit_sdk.contrib.celery import beat, origins, statements, tenants
+from orbit_sdk.contrib.celery import beat, origins, statements, tenants, workflow_ids
 from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.celery.messages import VERSION, Message, Secrecy, fits_orbit
 from orbit_sdk.contrib.celery.models import Delivery
@@ -33,7 +33,7 @@ from orbit_sdk.contrib.django.defining.tenants import Scope
 from orbit_sdk.contrib.django.outbox import batches, entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.generated_keys import new_outbox_key
+from orbit_sdk.shared.generated_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -60,7 +60,7 @@ _defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold",
 def send(message: Message, queue: str) -> None:
     """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
     scope = tenants.current_scope()  # The project may keep its active tenant in this thread.
-    prepare = partial(_prepare, tenants.marked(message, scope), queue, scope)
+    prepare = partial(_prepare, tenants.marked(message, scope), queue, scope, workflow_ids.key_of(message))
     # `outside_event_loop` moves the call to another thread if this one runs an event loop. `reconnecting` repeats
     # `prepare` once if the database connection is lost.
     outgoing = outside_event_loop(partial(reconnecting, prepare))
@@ -113,8 +113,15 @@ def write(outgoing: Outgoing) -> None:
     if not fits:
         submission = replace(submission, payload=outgoing.message.as_summary(reference))
     with transaction.atomic(using=entries.database(), savepoint=False):
-        statements.insert(delivery)
-        batches.add_new(outgoing.key, submission, backend=orbit_backend().alias)
+        if is_workflow_key(outgoing.key):
+            _, is_new = entries.get_or_add(outgoing.key, submission, backend=orbit_backend().alias)
+            if not is_new:  # An earlier attempt of the workflow has sent it.
+                return
+            # The first delivery may have outlasted its pruned entry.
+            Delivery.objects.using(entries.database()).bulk_create([delivery], ignore_conflicts=True)
+        else:
+            statements.insert(delivery)
+            batches.add_new(outgoing.key, submission, backend=orbit_backend().alias)
     note_sent(outgoing.message.id)  # Waiting for its result before the commit will now raise an error.
 
 
@@ -124,12 +131,13 @@ def _write_if_missing(outgoing: Outgoing) -> None:
         write(outgoing)
 
 
-def _prepare(message: Message, queue: str, scope: Scope) -> Outgoing:
-    """Classify and validate the message, and give it a new idempotency key. Raises ConfigError."""
+def _prepare(message: Message, queue: str, scope: Scope, workflow_key: str | None) -> Outgoing:
+    """Classify and validate the message, and give it an idempotency key. Raises ConfigError."""
     if "orbit" in message.properties:
         raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
     app = celery_app()
-    key = new_outbox_key(label=message.id)  # The ID alone will not do: Celery runs a task again if its ID is reused.
+    # The ID alone will not do as a key: Celery runs a task again if its ID is reused.
+    key = workflow_key or new_outbox_key(label=message.id)
     warn_about_choice(app)  # It warns once if the project has several Celery apps and has not chosen one.
     message = classified(app, message)  # This marks the message if its arguments are sensitive or hidden.
     with masking_errors_of(message):

@@ -25,6 +25,7 @@ from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key, new_outbox_key
@@ -148,6 +149,7 @@ class _ManyCalls:
         submissions.check_arguments(self._task, self._backend, result.args, result.kwargs)
         given_key = self._options.key_for(result.args, result.kwargs, submissions.task_parameters(self._task))
         given_key = self._scope.idempotency_key(given_key)
+        given_key = given_key or workflow_calls.next_key(self._task.module_path, (result.args, result.kwargs))
         key = given_key or (new_outbox_key() if has_reference else new_direct_key())
         reference = reference_of(key) if has_reference else None
         update_result(result, id=reference or "")

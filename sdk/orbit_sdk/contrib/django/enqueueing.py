@@ -1,7 +1,7 @@
 """Enqueues one call of a Django task, for `OrbitBackend.enqueue`. `bulk.py` does the same for many calls.
 
 The call is written to the outbox or, if the backend does not use the outbox, submitted to Orbit at once. Either way it
-has an idempotency key: the one from the task's `key` option, or a generated one.
+has an idempotency key: the one from the task's `key` option, the one that a workflow derives, or a random one.
 
 A call that repeats an idempotency key gets the earlier call's result if it is the same call, and an error otherwise.
 Two differences are tolerated (see `defining/submissions.py`). The call may be encoded in another of its *forms*, for
@@ -23,6 +23,7 @@ from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.tasks.options import TaskOptions
@@ -46,6 +47,7 @@ def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs
                 stack.enter_context(tenant_activation.activated(backend.options, scope.tenant))
             given_key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
         given_key = scope.idempotency_key(given_key)
+        given_key = given_key or workflow_calls.next_key(task.module_path, (result.args, result.kwargs))
         if backend.uses_outbox:
             _write_to_outbox(backend, result, given_key, options, scope)
         else:

@@ -16,6 +16,7 @@ from orbit_sdk.client import slot_waits
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.enqueues import keyed_enqueues
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
 from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown
@@ -53,7 +54,7 @@ def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
-            with context._child_keys.in_handler():
+            with context._child_keys.in_handler(), keyed_enqueues(context, when=handler.steps):
                 result = handler.function(context, payload)
             context.require_no_wait()  # This raises if the handler has caught the exception that suspends it.
             report = ending.conclude(outcomes.report_of_result(result))
@@ -76,7 +77,8 @@ async def execute_coroutine(
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
-            result = await context._await_handler(handler.function(context, payload))
+            with keyed_enqueues(context, when=handler.steps):
+                result = await context._await_handler(handler.function(context, payload))
             report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and context.cancelled:

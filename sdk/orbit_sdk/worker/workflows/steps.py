@@ -37,6 +37,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import SIGNAL_PREFIX
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.worker.databases.django_connections import has_own_transaction
 from orbit_sdk.worker.outcomes import (
@@ -409,7 +410,7 @@ class Steps:
         """Call a step's function, with the step as `current`."""
         reset_token = _current_step.set((self, name))
         try:
-            with call.check.inherited():
+            with call.check.inherited(), workflow_calls.in_step(name):
                 return (yield call.function)
         finally:
             _current_step.reset(reset_token)

@@ -70,6 +70,7 @@ class TaskRow:
     tags: str | None = None  # all tags, encoded as one text
     sequence_key: str | None = None
     sequence_continues: bool | None = None  # whether its sequence continues if it fails
+    first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
     unique_key: str | None = None
     is_debounced: bool | None = None
     follows_id: str | None = None  # the started task with its debounce key that must end before it starts

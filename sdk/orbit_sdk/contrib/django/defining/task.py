@@ -27,6 +27,7 @@ from orbit_sdk.contrib.django.compat import (
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.options import own_options
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.named_schedules import Schedulable
@@ -199,7 +200,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
         return for_each_call(calls, lambda args, kwargs: backend.enqueue(self, list(args), dict(kwargs)))
 
     async def aenqueue_many(self, calls: Calls) -> list[Any]:
-        return await sync_to_async(self.enqueue_many)(calls)
+        with workflow_calls.from_coroutine():
+            return await sync_to_async(self.enqueue_many)(calls)
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
         """Set a schedule, or delete it for None. `set_schedule` and the other methods of `Schedulable` call this.

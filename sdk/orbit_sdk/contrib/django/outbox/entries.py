@@ -44,7 +44,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error, whole_wait_timeout
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.generated_keys import new_outbox_key
+from orbit_sdk.shared.generated_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.shared.outbox import erasures
 from orbit_sdk.shared.outbox.characters import escaped, is_character_error
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
@@ -185,6 +185,8 @@ def new_entry(
 
 def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
     """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
+    if is_workflow_key(entry.key):  # The key alone says which of a workflow's calls this is.
+        return
     if alias_in(stored.destination) != alias_in(entry.destination):
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
     different = different_members(stored.request, entry.request, stored.destination)

@@ -44,6 +44,7 @@ from orbit_sdk.encoding.typed_marks import Arguments
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.internals.django import set_return_value
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.execution import (
@@ -333,7 +334,7 @@ def _send_signal(name: str, backend: DjangoBackend, result: OrbitTaskResult, ctx
     """Send the Django signal with this name. An error in a receiver is logged, and does not affect the task."""
     try:
         tenant = _with_tenant(backend, result, ctx) if signals.has_receivers(name) else nullcontext()
-        with tenant, without_error_mail(backend, result):
+        with tenant, without_error_mail(backend, result), workflow_calls.unkeyed():
             signals.send(name, type(backend), result)
     except BaseException:  # Django catches only Exception, and a receiver may raise SystemExit or Unknown.
         _log.exception("A receiver of %s failed for task %s.", name, result.id)

@@ -17,7 +17,8 @@ from orbit_sdk.client.driven import drive
 from orbit_sdk.worker.outcomes import Suspended
 from orbit_sdk.worker.workflows.fingerprints import digest
 from orbit_sdk.worker.workflows.gather_parts import GatherParts, new_part
-from orbit_sdk.worker.workflows.steps import Gather, Steps, Work, perform
+from orbit_sdk.worker.workflows.steps import Gather, Steps
+from orbit_sdk.worker.workflows.work import Work, perform
 from tasks_app.admin.display import json_viewer
 from tasks_app.admin.tasks import reasons, timeline
 from tasks_app.admin.tasks.task_summary import document_address

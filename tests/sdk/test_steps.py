@@ -364,3 +364,31 @@ def test_children_of_unknown_outcome_are_submitted_again_for_a_limited_time(
     orbit.unknown_next_commit()
     orbit.run_pending(worker)
     assert len(list(orbit.list_tasks(parent_task_id=task_id))) == (2 if waits else 1)
+
+
+def cleans_up_after_sleep(ctx: Context, payload: Any) -> None:
+    try:
+        ctx.sleep("hold", 3600)
+    finally:
+        ctx.step("release", int)
+
+
+async def cleans_up_after_branches(ctx: Context, payload: Any) -> None:
+    try:
+        await asyncio.gather(ctx.wait_for("paid"), ctx.sleep("hold", 3600))
+    finally:
+        await ctx.step("release", int)
+
+
+async def cleans_up_after_task_group(ctx: Context, payload: Any) -> None:
+    try:
+        async with asyncio.TaskGroup() as branches:
+            branches.create_task(ctx.wait_for("paid"))
+    finally:
+        await ctx.step("release", int)
+
+
+@pytest.mark.parametrize("handler", [cleans_up_after_sleep, cleans_up_after_branches, cleans_up_after_task_group])
+def test_a_step_in_a_finally_block_does_not_run_when_the_task_only_begins_to_wait(handler: Any) -> None:
+    run = run_handler(handler, None)
+    assert (run.outcome, "release" in run.steps) == ("WAITING", False)

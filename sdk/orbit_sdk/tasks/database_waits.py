@@ -20,7 +20,7 @@ from orbit_sdk.worker.databases.django_connections import borrowed_blocks
 from orbit_sdk.worker.databases.guard import MAIN_ALIAS, failure_behind
 from orbit_sdk.worker.handling.atomic import postponed
 from orbit_sdk.worker.handling.context import AttemptState, Context
-from orbit_sdk.worker.workflows.steps import perform
+from orbit_sdk.worker.workflows.work import perform
 
 _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
 

@@ -54,9 +54,9 @@ from orbit_sdk.worker.workflows.step_options import (
 from orbit_sdk.worker.workflows.step_retries import StepRetry
 from orbit_sdk.worker.workflows.step_types import After, Reconcile, Refused, step_method
 from orbit_sdk.worker.workflows.step_values import StepValues
-from orbit_sdk.worker.workflows.steps import Steps, aperform, perform
+from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.waits import NO_DEFAULT
-from orbit_sdk.worker.workflows.work import Work
+from orbit_sdk.worker.workflows.work import Work, aperform, perform
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message

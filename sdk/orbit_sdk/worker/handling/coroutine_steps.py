@@ -15,8 +15,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from orbit_sdk.client.driven import adrive
-from orbit_sdk.worker.workflows.steps import aperform
-from orbit_sdk.worker.workflows.work import Work
+from orbit_sdk.worker.workflows.work import Work, aperform
 
 
 class CoroutineSteps:

@@ -21,7 +21,7 @@ function call. `perform` waits for either in a thread, and `aperform` in a corou
 from __future__ import annotations
 
 import asyncio
-import inspect
+import sys
 import threading
 import time
 from collections import Counter
@@ -31,7 +31,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeGuard, TypeVar
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
@@ -197,6 +197,9 @@ class Steps:
     def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
         """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them."""
         self.raise_if_handed_back()
+        handled = sys.exception()
+        if self.wait and _is_suspension(handled):
+            raise handled  # A wait passes through `finally` blocks, whose steps are meant for when it is over.
         yield from self._caught.task_continues(step, is_sleep=is_sleep)
 
     def fail(self, error: BaseException) -> Work:
@@ -562,34 +565,8 @@ class Steps:
         return self._journal.record(name, result)
 
 
-def perform(action: Future[Any] | Call) -> Any:
-    """Carry out what a `Work` generator has yielded, in this thread, and return the result."""
-    if isinstance(action, Future):
-        return action.result()
-    return action.function(*action.args, **action.kwargs)
-
-
-async def aperform(action: Future[Any] | Call) -> Any:
-    """Carry out what a `Work` generator has yielded, without blocking the event loop, and return the result."""
-    if isinstance(action, Future):
-        return await _acknowledged(action)
-    if action.blocks:
-        # Let the other branches start. On Python 3.14, awaiting a thread that has already finished does not yield.
-        await asyncio.sleep(0)
-        return await asyncio.to_thread(action.function, *action.args)
-    result = action.function(*action.args, **action.kwargs)
-    return await result if inspect.isawaitable(result) else result
-
-
-async def _acknowledged(future: Future[Any]) -> Any:
-    """Wait for a report's acknowledgement even if the handler is cancelled, so that it knows what was recorded."""
-    acknowledgement = asyncio.wrap_future(future)
-    cancelled: asyncio.CancelledError | None = None
-    while not acknowledgement.done():
-        try:
-            await asyncio.wait([acknowledgement])
-        except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None and acknowledgement.exception() is None:
-        raise cancelled
-    return acknowledgement.result()
+def _is_suspension(error: BaseException | None) -> TypeGuard[BaseException]:
+    """Whether the exception, or every member of the group, only says that the task waits."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_suspension, error.exceptions))
+    return isinstance(error, Suspended)

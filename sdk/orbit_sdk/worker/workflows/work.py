@@ -3,9 +3,11 @@
 Running a step, waiting for a signal and gathering the results of child tasks are each written as one such generator.
 
 The generator does no I/O itself. It yields a future, which resolves when Orbit has committed a record, or a `Call`. Its
-driver waits for the future or makes the call (see `steps.perform` and `steps.aperform`), and sends back the result.
+driver waits for the future or makes the call (see `perform` and `aperform`), and sends back the result.
 """
 
+import asyncio
+import inspect
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -24,3 +26,36 @@ class Call:
 
 Work = Generator[Future[Any] | Call, Any, Any]
 Admit = Callable[[], None]  # Work calls this before it begins something new. It raises Cancelled after a cancel.
+
+
+def perform(action: Future[Any] | Call) -> Any:
+    """Carry out what a `Work` generator has yielded, in this thread, and return the result."""
+    if isinstance(action, Future):
+        return action.result()
+    return action.function(*action.args, **action.kwargs)
+
+
+async def aperform(action: Future[Any] | Call) -> Any:
+    """Carry out what a `Work` generator has yielded, without blocking the event loop, and return the result."""
+    if isinstance(action, Future):
+        return await _acknowledged(action)
+    if action.blocks:
+        # Let the other branches start. On Python 3.14, awaiting a thread that has already finished does not yield.
+        await asyncio.sleep(0)
+        return await asyncio.to_thread(action.function, *action.args)
+    result = action.function(*action.args, **action.kwargs)
+    return await result if inspect.isawaitable(result) else result
+
+
+async def _acknowledged(future: Future[Any]) -> Any:
+    """Wait for a report's acknowledgement even if the handler is cancelled, so that it knows what was recorded."""
+    acknowledgement = asyncio.wrap_future(future)
+    cancelled: asyncio.CancelledError | None = None
+    while not acknowledgement.done():
+        try:
+            await asyncio.wait([acknowledgement])
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None and acknowledgement.exception() is None:
+        raise cancelled
+    return acknowledgement.result()

@@ -9,6 +9,12 @@ from typing import Any, NamedTuple
 
 from tests.faults.auditor import Database, Report
 
+# An UNKNOWN task that a newer call has passed has a `superseded_by` too, but was not replaced within its burst.
+_REPLACED_BY = (
+    "CASE WHEN t.task_id = (SELECT s.follows_id FROM orbit_task s WHERE s.task_id = t.superseded_by)"
+    " THEN NULL ELSE t.superseded_by END"
+)
+
 
 class Debounced(NamedTuple):
     task_id: str
@@ -27,7 +33,7 @@ class Debounced(NamedTuple):
 def audit_bursts(database: Database, history: list[dict[str, Any]]) -> Report:
     """At rest: each burst left exactly one task, and that task was due at the right time."""
     report, tasks = Report(), debounced_tasks(database)
-    replaced = set(database.column("SELECT task_id FROM orbit_task WHERE superseded_by IS NOT NULL"))
+    replaced = set(database.column(f"SELECT task_id FROM orbit_task t WHERE {_REPLACED_BY} IS NOT NULL"))
     report.faults += [f"task {task_id} was replaced, but is not debounced" for task_id in replaced - tasks.keys()]
     report.faults += _replaced_tasks_never_ran(tasks, history)
     report.faults += _one_waited_at_a_time(tasks, history)
@@ -46,7 +52,7 @@ def audit_bursts(database: Database, history: list[dict[str, Any]]) -> Report:
 def debounced_tasks(database: Database) -> dict[str, Debounced]:
     tasks = {}
     for task_id, queue_id, handler_ref, text, *rest in database.rows(
-        "SELECT t.task_id, t.queue_id, t.handler_ref, t.payload, t.state, t.attempts, t.superseded_by, t.created_at,"
+        f"SELECT t.task_id, t.queue_id, t.handler_ref, t.payload, t.state, t.attempts, {_REPLACED_BY}, t.created_at,"
         " t.available_at, a.started_at, t.finished_at,"
         " (SELECT MIN(e.created_at) FROM orbit_event e WHERE e.task_id = t.task_id AND e.type = 'STARTED')"
         " FROM orbit_task t LEFT JOIN orbit_attempt a"

@@ -25,7 +25,7 @@ class Task(NamedTuple):
     task_id: str
     key: Key
     attempts: int
-    released_at: float = math.inf  # when it was asked to stop or reached its deadline, which frees the key
+    released_at: float = math.inf  # when it was asked to stop, became UNKNOWN or reached its deadline
 
 
 class Call(NamedTuple):
@@ -71,7 +71,8 @@ def unique_tasks(database: Database) -> list[Task]:
     tasks = []
     for created_at, finished_at, task_id, attempts, deadline_at, canceled_at, *key in database.rows(
         "SELECT t.created_at, t.finished_at, t.task_id, t.attempts, t.deadline_at,"
-        " (SELECT MIN(e.created_at) FROM orbit_event e WHERE e.task_id = t.task_id AND e.type = 'CANCEL_REQUESTED'),"
+        " (SELECT MIN(e.created_at) FROM orbit_event e WHERE e.task_id = t.task_id"
+        " AND e.type IN ('CANCEL_REQUESTED', 'UNKNOWN')),"
         " t.queue_id, h.handler, t.unique_key FROM orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
         " WHERE t.unique_key IS NOT NULL AND h.handler NOT LIKE '%.shop.tasks.%'"
     ):

@@ -110,7 +110,7 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
                 cancel_tree(store, task, request)
             except Refused as refused:
                 refusal = str(refused)
-        elif latest.state in (*_CANCELABLE, TaskState.CANCELED) or latest.cancel_requested:
+        elif latest.state in (*_CANCELABLE, TaskState.CANCELED):
             store.stop(latest)
             if _is_flow(latest):
                 cancel_descendants(store, latest, is_tree=False)

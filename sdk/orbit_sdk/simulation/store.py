@@ -470,7 +470,7 @@ class Store:
         named, task = self.task(task_id), self.with_replays(task_id)[-1]
         if named is not task:
             self.check_revision(named, revision)
-        if task.state is TaskState.CANCELED or task.cancel_requested:
+        if task.state is TaskState.CANCELED or (task.cancel_requested and task.state not in ENDS):
             return task
         if task.state in ENDS:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")

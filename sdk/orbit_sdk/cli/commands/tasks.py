@@ -216,7 +216,10 @@ def cancel(
         )
     else:
         task = session.client.cancel_task_tree(task_id, reason=reason, require_unfinished=children is None)
-    session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
+    if task.replayed_as is not None:
+        session.show(f"{task.task_id} was replayed, so the cancel went to its latest replay")
+    else:
+        session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
     report_refused(task.refused)
 
 

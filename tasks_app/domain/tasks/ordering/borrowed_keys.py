@@ -34,7 +34,7 @@ def users_of_keys(task_ids: Collection[str]) -> dict[str, KeyUsers]:
     if not task_ids:
         return {}
     scopes = with_ids(Task, task_ids).values_list("pk", "queue_id", "handler__handler", "unique_key")
-    key_ids = {task_id: key_id(queue_id, handler, key) for task_id, queue_id, handler, key in scopes}
+    key_ids = {task_id: key_id(queue_id, handler, key) for task_id, queue_id, handler, key in scopes if key is not None}
     row_ids = [*key_ids.values(), *map(loan_id, key_ids.values())]
     named = dict(with_ids(UniqueKey, row_ids).values_list("pk", "task_id"))
     return {task_id: KeyUsers(key, named.get(key), named.get(loan_id(key))) for task_id, key in key_ids.items()}

@@ -74,6 +74,7 @@ class Cancel:
     is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # Cancel the task after its descendants, so that a filter still finds it after a crash.
+    names_original: bool = False  # `revision` is that of the task's original, and has been checked.
     spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
     requires_unfinished: bool = False  # The cancel of a tree is refused if all its tasks had ended in another way.
     calls: Calls = field(default_factory=Calls)  # If it names any, the task is spared while other calls want it.
@@ -142,7 +143,7 @@ def cancel_tasks(
     replayed = _replay_chains(principal, cancels)
     roots = {task_id: cancel for task_id, cancel in cancels.items() if task_id not in replayed}
     for task_id, (*originals, latest) in replayed.items():
-        cancel = replace(cancels[task_id], revision=None)
+        cancel = replace(cancels[task_id], names_original=True)
         if cancel.scope is not Scope.TASK:
             roots = dict.fromkeys(originals, replace(cancel, spares_root=True)) | roots
         roots[latest] = max(roots.get(latest, cancel), cancel, key=lambda candidate: candidate.scope.value)
@@ -345,7 +346,7 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
         raise FailedPrecondition("the task has started since it was selected")
     is_tree_of_ended_task = cancel.covers_tree and cancel.revision is None and row.state in FINAL_STATES
     if not (cancel.spares_root or is_tree_of_ended_task):
-        require_cancelable(row, cancel.revision)
+        require_cancelable(row, None if cancel.names_original else cancel.revision)
 
 
 def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:

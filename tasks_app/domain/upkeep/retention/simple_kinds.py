@@ -61,13 +61,22 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
     def delete(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
         # The rows are checked again under their locks, because a submit may have reused one for a new task.
         rows = list(with_ids(model, row_ids).select_for_update(skip_locked=True).values_list("pk", "task_id"))
-        # A row stays while a canceled task with its key is still running, so that the next task waits for that one.
-        needed = with_key_of_stopping_task(tx, [task_id for _, task_id in rows if task_id is not None])
+        # A row stays while it leads to an earlier task that the next one with its key must wait for.
+        task_ids = [task_id for _, task_id in rows if task_id is not None]
+        needed = _following_unfinished_task(task_ids) if model is Burst else with_key_of_stopping_task(tx, task_ids)
         unneeded_rows = [(row_id, task_id) for row_id, task_id in rows if task_id not in needed]
         expired_ids = _of_tasks_ended_before(unneeded_rows, cutoff)
         return queries.delete_rows(tx, table, id_column, expired_ids) if expired_ids else 0
 
     return Kind(name, lambda: 0, find, delete)  # The period is 0 days, so `cutoff` is the present.
+
+
+def _following_unfinished_task(task_ids: Sequence[str]) -> set[str]:
+    """Returns the debounced tasks that have never started, and follow a task that has not ended."""
+    followers = with_ids(Task, task_ids).filter(attempts=0, follows_id__isnull=False)
+    earlier_ids = dict(followers.values_list("pk", "follows_id"))
+    unfinished = set(with_ids(Task, earlier_ids.values()).filter(finished_at=None).values_list("pk", flat=True))
+    return {task_id for task_id, earlier_id in earlier_ids.items() if earlier_id in unfinished}
 
 
 def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int) -> list[str]:

@@ -68,6 +68,13 @@ class TestDebounce:
         ready(tenant)
         assert (startable(tenant), f.state(old)) == ([], S.RUNNING)
 
+    def test_a_canceled_and_pruned_call_in_between_does_not_end_the_wait(self, tenant: Tenant):
+        only(tenant, ready(tenant))
+        f.cancel(tenant, ready(tenant))
+        prune("bursts")
+        ready(tenant)
+        assert startable(tenant) == []
+
     def test_the_calls_of_one_batch_wait_too(self, tenant: Tenant):
         only(tenant, ready(tenant))
         f.come_due(f.submit_many(tenant, 2, debounce=MINUTE)[-1])

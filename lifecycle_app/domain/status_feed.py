@@ -67,6 +67,12 @@ def start_now(namespace_id: str) -> Place:
     return Place(place.position, since) if has_history else place
 
 
+def start_at(namespace_id: str, at_us: int) -> Place:
+    """Returns a place from which a reader gets the entries from that time on, and all that commit from now on."""
+    before_events = event_feed.rewound(start_now(namespace_id), Event.objects.all(), namespace_id, at_us)
+    return event_feed.rewound(before_events, Notification.objects.all(), namespace_id, at_us)
+
+
 def has_unsequenced(namespace_id: str, since: int = 0) -> bool:
     """Whether a committed notification from `since` on has no position yet. Takes no lock."""
     return _unsequenced(namespace_id, since).exists()

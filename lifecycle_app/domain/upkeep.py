@@ -12,19 +12,24 @@ report that was applied, so it is ignored.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from django.conf import settings
+from django.db.models import Value
 
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.invariants import broken_rules
-from lifecycle_app.models import OperationIntent, StorageNode
+from lifecycle_app.models import Notification, OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.reports.attention import COUNTED_MAX, AttentionSummary, Tenants, filter_by_tenants
+from tasks_app.domain.tasks.queries import feed_gaps
 from tasks_app.domain.upkeep import checks, observation, retention
 from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.instants import from_datetime
+from tasks_app.models import FeedEntryKind
 
 CHECK = "lifecycle"
 
@@ -55,7 +60,14 @@ def _delivered_notifications() -> retention.Kind:
     # own table. So the returned rule finds rows by the full condition, and deletes them by a simpler one.
     simple_rule = _old_notifications(where="next_attempt_at IS NULL")
     full_rule = _old_notifications(where=all_delivered)
-    return replace(simple_rule, find=full_rule.find)
+
+    def delete(tx: Tx, notification_ids: Sequence[str], cutoff: int) -> int:
+        delivered = with_ids(Notification, notification_ids).filter(next_attempt_at=None)
+        rows = delivered.values_list("namespace_id", Value(""), "position", "created_at")
+        feed_gaps.record_deleted(FeedEntryKind.OPERATION, map(feed_gaps.DeletedEntry._make, rows))
+        return simple_rule.delete(tx, notification_ids, cutoff)
+
+    return replace(simple_rule, find=full_rule.find, delete=delete)
 
 
 def _old_notifications(*, where: str) -> retention.Kind:

@@ -103,10 +103,11 @@ class FeedEntryKind(models.TextChoices):
 
 
 class FeedPruning(models.Model):
-    """The latest entries of one kind that retention has deleted from a namespace's feed."""
+    """The latest entries of one kind and queue that retention has deleted from a namespace's feed."""
 
     namespace = Reference(Namespace, db_comment="the namespace that the feed belongs to")
     kind = AsciiField(max_length=9, choices=FeedEntryKind.choices, db_comment="EVENT or OPERATION")
+    queue_id = IdField(db_default="", db_comment="the queue of the events; empty for operations, which have none")
     position = models.BigIntegerField(default=0, db_comment="the highest position that was deleted")
     sequenced_at = InstantField(null=True, db_comment="time of the newest deleted entry that had a position")
     unsequenced_at = InstantField(null=True, db_comment="time of the newest deleted entry that had no position")
@@ -114,7 +115,7 @@ class FeedPruning(models.Model):
     class Meta:
         db_table = "orbit_feed_pruning"
         default_permissions = ()
-        constraints = [models.UniqueConstraint(fields=["namespace", "kind"], name="feed_pruning_unique")]
+        constraints = [models.UniqueConstraint(fields=["namespace", "kind", "queue_id"], name="feed_pruning_of_queue")]
 
 
 class ActorKind(models.TextChoices):

@@ -7,12 +7,20 @@ import pytest
 
 from lifecycle_app.domain import status_feed
 from lifecycle_app.models import Notification
+from orbit_project.serving.subscriptions import shared_reads
+from orbit_project.serving.subscriptions.subscription import Subscription
 from orbit_sdk import OrbitClient
 from tasks_app import ids
+from tasks_app.api.requests.feed_cursors import feed_cursor
+from tasks_app.domain.tasks.queries.event_feed import Place
+from tasks_app.errors import InvalidArgument
+from tasks_app.instants import format_rfc3339
 from tests.lifecycle_app.site import Site, make_site
+from tests.support.domain.retention import in_days as in_days
+from tests.support.domain.retention import prune
 from tests.support.server import ServerProcess
 from tests.support.serving.subscribers import receive, subscribe
-from tests.tasks_app.factories import submit
+from tests.tasks_app.factories import now, submit
 
 pytestmark = pytest.mark.each_engine
 
@@ -64,6 +72,29 @@ def test_a_reader_from_now_leaves_old_changes_to_a_reader_from_the_beginning(sit
     everything, _ = status_feed.read_feed(site.tenant.principal, after=0, limit=50, with_events=False)
     assert [change.status for change in everything if change.gid == 7] == ["SUBMITTED", "DELETE_PENDING"]
     assert len(everything) == 4
+
+
+def test_a_subscriber_from_a_time_gets_the_changes_since(site: Site):
+    site.submitted(7)
+    moment = format_rfc3339(now())
+    site.submitted(8)
+    read_all(site, limit=50)
+
+    subscription = Subscription(site.tenant.token, f"operations=true&events=false&after={moment}")
+
+    assert [json.loads(message)["data"]["gid"] for message in shared_reads.read([subscription])[subscription]] == [8]
+
+
+def test_only_a_subscriber_to_operations_is_told_of_deleted_changes(site: Site, in_days):
+    cursor = feed_cursor(site.tenant.principal, Place(0))
+    connected = Subscription(site.tenant.token, f"operations=true&after={cursor}")
+    site.submitted(7)
+    in_days(31, prune)
+
+    assert isinstance(shared_reads.read([connected])[connected], InvalidArgument)
+    with pytest.raises(InvalidArgument, match="retention"):
+        Subscription(site.tenant.token, f"operations=true&after={cursor}")
+    assert Subscription(site.tenant.token, f"after={cursor}").place == Place(0)
 
 
 @pytest.mark.slow

@@ -2,8 +2,9 @@
 
 import asyncio
 
+import pytest
+
 from orbit_sdk import SubmitTask
-from orbit_sdk.client import answers
 from orbit_sdk.testing import InMemoryOrbit
 
 
@@ -35,6 +36,15 @@ def test_a_reader_can_start_now_or_decline_events():
     assert next(events).task_id == accepted.task_id
 
 
-def test_following_from_now_gets_a_cursor_before_it_waits():
-    """A request that is repeated after an outage would start at a later `now`."""
-    assert dict(answers.feed("now", 20_000).request.query) == {"after": "now"}
+@pytest.mark.parametrize("method", ["follow_events", "subscribe_events"])
+def test_now_is_the_time_of_the_call(method):
+    orbit = InMemoryOrbit(queues=["work"])
+    orbit.submit_task("old", SubmitTask(queue="work", handler="h", payload={}))
+    events, async_events = getattr(orbit, method)(after="now"), getattr(orbit.as_async(), method)(after="now")
+
+    first = orbit.submit_task("first", SubmitTask(queue="work", handler="h", payload={}))
+
+    async def first_async_event():
+        return await anext(async_events)
+
+    assert next(events).task_id == asyncio.run(first_async_event()).task_id == first.task_id

@@ -19,7 +19,7 @@ from orbit_project.serving.subscriptions.subscription import Subscription
 from orbit_sdk.app import settled as app_settled
 from orbit_sdk.tasks import settled
 from tasks_app import ids
-from tasks_app.api.requests.feed_cursors import feed_place
+from tasks_app.api.requests.feed_cursors import feed_start
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.audit import SYSTEM
@@ -113,7 +113,7 @@ def _deliver(webhook_id: str, receiver: Receiver) -> int:
 
 def _read_to_end(queue: Queue, start: str) -> str:
     principal = operator_of(queue.namespace_id)
-    after, since = feed_place(principal, start)
+    after, since = feed_start(principal, start).place
     while (page := event_feed.read_feed(principal, after=after, since=since, limit=PAGE_LIMIT_MAX)).events:
         after = page.next_position
     return "up to date"

@@ -14,7 +14,7 @@ from lifecycle_app.domain import status_feed
 from orbit_project.serving.subscriptions.subscription import Page, Subscription
 from tasks_app.domain.tasks.queries import event_feed
 from tasks_app.domain.tenants.credentials import authenticate_again
-from tasks_app.errors import PermissionDenied, Unauthenticated
+from tasks_app.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from tasks_app.limits import PAGE_LIMIT_MAX
 
 Outcomes = dict[Subscription, list[str] | Exception]  # each subscriber's messages, or the error that ends it
@@ -37,8 +37,18 @@ def read(group: Sequence[Subscription]) -> Outcomes:
     if allowed:
         page = _page_for(allowed)
         for subscription in allowed:
-            outcomes[subscription] = subscription.advance(page)  # Moves its place, and returns its messages.
+            outcomes[subscription] = _next_messages(subscription, page)
     return outcomes
+
+
+def _next_messages(subscription: Subscription, page: Page) -> list[str] | InvalidArgument:
+    """Moves the subscriber past the page and returns its messages, unless retention has overtaken it."""
+    try:
+        if subscription.is_behind:
+            subscription.require_no_gap()
+    except InvalidArgument as gap:
+        return gap
+    return subscription.advance(page)
 
 
 def group_key(subscription: Subscription) -> Hashable:

@@ -17,18 +17,19 @@ from typing import Any, Final
 from lifecycle_app.domain import notifications, status_feed
 from lifecycle_app.models import Notification
 from orbit_project.event_protocol import DEPTH_QUEUES_MAX, DEPTH_SECONDS, MessageType
-from tasks_app.api.requests.feed_cursors import NOW, feed_cursor, feed_place
+from tasks_app.api.requests.feed_cursors import Start, feed_cursor, feed_start, require_no_gap
 from tasks_app.api.requests.query import parse_query
 from tasks_app.api.responses import envelope
 from tasks_app.api.responses.documents import event_document
 from tasks_app.domain.reports import statistics
+from tasks_app.domain.tasks.queries import event_feed, feed_gaps
 from tasks_app.domain.tasks.queries.event_feed import Place
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated
-from tasks_app.instants import from_datetime
+from tasks_app.instants import from_datetime, process_now_us
 from tasks_app.limits import PAGE_LIMIT_MAX
-from tasks_app.models import Event
+from tasks_app.models import Event, FeedEntryKind
 from tasks_app.states import Action
 
 # The allowed query parameters, and whether each may be repeated.
@@ -42,18 +43,18 @@ class Page:
         self.entries = entries
         self.end = end
         self._reader = reader
-        self._messages: dict[Place, str] = {}
+        self._messages: dict[Start, str] = {}
 
-    def message(self, entry: Event | Notification, since: int) -> str:
-        """Returns the entry's message for a subscriber with this `since`.
+    def message(self, entry: Event | Notification, since: int, complete_from: int) -> str:
+        """Returns the entry's message for a subscriber with these times.
 
-        The message's cursor includes `since`, so the message is cached separately for each value.
+        The message's cursor includes them, so the message is cached separately for each pair.
         """
         assert entry.position is not None
-        place = Place(entry.position, since)
-        if place not in self._messages:
-            self._messages[place] = _entry_message(entry, feed_cursor(self._reader, place))
-        return self._messages[place]
+        start = Start(Place(entry.position, since), complete_from)
+        if start not in self._messages:
+            self._messages[start] = _entry_message(entry, feed_cursor(self._reader, *start))
+        return self._messages[start]
 
 
 class Subscription:
@@ -72,11 +73,10 @@ class Subscription:
                 queues.get(self.principal, queue_id)  # only to check that the queue exists
             except NotFound:
                 raise InvalidArgument.field("depth", f"{queue_id} is not a queue of this namespace") from None
-        if self.with_operations and query.text("after") == NOW:
-            # `after=now` skips everything so far. `feed_place` would skip only the task events, and not the statuses.
-            self.place = status_feed.start_now(self.principal.namespace_id)
-        else:
-            self.place = feed_place(self.principal, query.text("after"))
+        feed = status_feed if self.with_operations else event_feed
+        start = feed_start(self.principal, query.text("after"), start_now=feed.start_now, start_at=feed.start_at)
+        self.place, self._complete_from = start
+        self.require_no_gap()
         self.is_behind = True  # The feed may have more entries already, so it reads again without waiting.
         # Whether the next `advance` also reports depths. The WebSocket's consumer sets this before each read.
         self.are_depths_due = bool(self.queue_ids)
@@ -92,19 +92,28 @@ class Subscription:
         self.principal = principal
         self._require_permissions()
 
+    def require_no_gap(self) -> None:
+        """Raises InvalidArgument if retention has deleted entries that this subscriber has yet to get."""
+        is_wanted = {FeedEntryKind.EVENT: self.with_events, FeedEntryKind.OPERATION: self.with_operations}
+        kinds = [kind for kind in FeedEntryKind if is_wanted[kind]]
+        require_no_gap(self.principal, kinds, Start(self.place, self._complete_from))
+
     def advance(self, page: Page) -> list[str]:
         """Moves to the end of a page that starts at or before this subscriber's place, and returns its messages."""
         position, since = self.place
-        messages = [page.message(entry, since) for entry in page.entries if self._wants(entry)]
+        messages = [page.message(entry, since, self._complete_from) for entry in page.entries if self._wants(entry)]
         self.place = Place(max(position, page.end), since)
         self.is_behind = len(page.entries) == PAGE_LIMIT_MAX
+        if not self.with_events and not self.is_behind:
+            # A client may test its cursor with `GET /v1/events`. The events that it has declined are no gap.
+            self._complete_from = max(self._complete_from, feed_gaps.start_of_day(process_now_us()))
         if self.are_depths_due:
             messages += self._changed_depths()
         return messages
 
     def heartbeat(self) -> str:
         """Returns the message that tells the subscriber its current cursor."""
-        return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.place))
+        return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.place, self._complete_from))
 
     def _wants(self, entry: Event | Notification) -> bool:
         """Whether the entry comes after this subscriber's place, and its credential may see it."""

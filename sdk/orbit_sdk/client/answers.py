@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from orbit_sdk.encoding.wire import Answer, Call, Query, get, long_poll, query_of
@@ -111,16 +112,15 @@ def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[Ev
     """Return the call for one page of the event feed. With `wait_ms`, it is a long poll."""
 
     def verify(answer: Answer) -> EventPage:
-        return EventPage(answer.member("items", tuple[Event, ...]), answer.member("next_cursor", str))
+        items, read_at = answer.member("items", tuple[Event, ...]), answer.member("read_at", datetime | None)
+        return EventPage(items, answer.member("next_cursor", str), read_at)
 
     return long_poll("/v1/events", verify, wait_ms, after=after, limit=limit)
 
 
 def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
     """Return the first call of the event feed, as a list in which every page has a next one."""
-    # A request for "now" does not wait, so that it returns a cursor at once. If it were a long poll that failed, its
-    # retry would start from a later "now" and skip the events in between.
-    call = events(after, limit=None, wait_ms=None if after == "now" else wait_ms)
+    call = events(after, limit=None, wait_ms=wait_ms)
 
     def verify(answer: Answer) -> Page[Event]:
         event_page = call.verify(answer)

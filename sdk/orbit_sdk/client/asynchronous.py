@@ -9,11 +9,12 @@ and seconds to sleep, and `_drive` runs it.
 
 import asyncio
 import inspect
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
 
-from orbit_sdk.client import event_sockets
+from orbit_sdk.client import event_sockets, feed_starts
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking import OrbitClient
@@ -135,6 +136,19 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             for item in page.items:
                 yield item
             call = page.next_call
+
+    def _from_now(
+        self, items_after: Callable[[str], AsyncIterator[T]], *, with_operations: bool = False
+    ) -> AsyncIterator[T]:
+        """Return the items of the feed from this moment on (see `feed_starts.py`)."""
+        called_at = time.monotonic()
+
+        async def items() -> AsyncIterator[T]:
+            page = await self._drive(feed_starts.read_now(self._close_detector()))
+            async for item in items_after(feed_starts.time_before(page, time.monotonic() - called_at)):
+                yield item
+
+        return items()
 
     async def _pushed_items(self, subscription: Subscription) -> AsyncIterator[Pushed]:
         """Yield what the server pushes for a subscription, and reconnect when the connection ends."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from typing import Self, TypeVar
 
-from orbit_sdk.client import event_sockets
+from orbit_sdk.client import event_sockets, feed_starts
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.discovered import Nodes
@@ -98,6 +98,12 @@ class BlockingBase(BaseClient[Transport]):
             page = self._drive(until_answered(call, was_closed))
             yield from page.items
             call = page.next_call
+
+    def _from_now(self, items_after: Callable[[str], Iterator[T]], *, with_operations: bool = False) -> Iterator[T]:
+        """Return the items of the feed from this moment on (see `feed_starts.py`)."""
+        page = self._drive(feed_starts.read_now(self._close_detector()))
+        # A cursor does not skip the status changes that nobody has read, but a time does.
+        return items_after(feed_starts.time_before(page, 0) if with_operations else page.next_cursor)
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:
         """Yield what the server pushes for a subscription, and reconnect when the connection ends."""

@@ -6,6 +6,7 @@ from typing import Any, TypeAlias
 from urllib.parse import urlencode
 
 from orbit_sdk.client import answers, repeating
+from orbit_sdk.client.feed_starts import NOW
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
 from orbit_sdk.encoding.wire import Call, query_of
@@ -43,7 +44,8 @@ class Subscription:
         If the credential or the cursor is refused, it raises the usual error.
         """
         self._require_open()
-        return answers.events(self.cursor, limit=1, wait_ms=None)
+        # Without task events, it must not matter that retention has deleted some after the cursor.
+        return answers.events(self.cursor if self.events else NOW, limit=1, wait_ms=None)
 
     def target(self) -> str:
         """Return the path and query of the next connection."""

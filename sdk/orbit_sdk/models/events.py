@@ -25,10 +25,14 @@ class Event(RawModel):
 
 @dataclass(frozen=True)
 class EventPage:
-    """A page of the event feed. Resume from `next_cursor`, which is also set at the end of the feed."""
+    """A page of the event feed. Resume from `next_cursor`, which is also set at the end of the feed.
+
+    A page that was requested with `after="now"` has the server's time in `read_at`.
+    """
 
     items: tuple[Event, ...]
     next_cursor: str
+    read_at: datetime | None = None
 
 
 @dataclass(frozen=True)

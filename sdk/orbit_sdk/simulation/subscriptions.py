@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Generator, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from orbit_sdk.client.asynchronous import AsyncOrbitClient
 from orbit_sdk.client.blocking import OrbitClient
@@ -13,6 +13,7 @@ from orbit_sdk.encoding.jsoncodec import encode
 if TYPE_CHECKING:
     from orbit_sdk.client.subscriptions import Subscription
 
+T = TypeVar("T")
 POLL_SECONDS = 0.01
 _DEPTH_MEMBERS = ("backlog_by_priority", "oldest_waiting_ms_by_priority")
 
@@ -31,6 +32,11 @@ class AsyncPollingClient(AsyncOrbitClient):
     """The async form of `PollingClient`. It polls through the blocking client `orbit`, which does no I/O."""
 
     orbit: OrbitClient
+
+    def _from_now(
+        self, items_after: Callable[[str], AsyncIterator[T]], *, with_operations: bool = False
+    ) -> AsyncIterator[T]:
+        return items_after(self.orbit.events(after="now").next_cursor)
 
     async def _frames(self, subscription: "Subscription") -> AsyncGenerator[str | bytes, None]:
         depths: dict[str, object] = {}

@@ -31,8 +31,8 @@ def read_feed(
 ) -> tuple[EventPage, bool]:
     """Return the page of events after `cursor`, and whether Orbit has rejected the cursor.
 
-    Without a cursor, the page starts `look_back` events before the end of the feed. If Orbit rejects the cursor, the
-    page starts at the oldest event. It also starts there if a server before 1.10.0 is asked to look back.
+    Without a cursor, the page starts `look_back` events before the end of the feed. If retention has overtaken the
+    cursor, the page has the events that are left after it. After any other rejection, it starts at the oldest event.
     Reading an event again enqueues no second task, because `follower_key` is the same.
     """
     try:
@@ -41,13 +41,16 @@ def read_feed(
     except InvalidArgument as error:
         if error.detail("field") != "after":
             raise
-    if cursor:
+        resumed = error.detail("cursor")
+    if resumed is not None:
+        _log.warning("Retention has deleted events after this worker's saved cursor. It reads those that are left.")
+    elif cursor:
         _log.warning(
             "Orbit rejected the saved cursor of the event feed, probably because the server's secret key or the "
             "namespace has changed. This worker reads the feed again from the oldest event, and skips the on_settled "
             "tasks that are already enqueued."
         )
-    return client.events(limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), True
+    return client.events(after=resumed, limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), True
 
 
 def pause_after(events: int) -> float:

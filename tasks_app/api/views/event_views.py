@@ -4,6 +4,7 @@ An event gets its *position* in the feed some time after its commit. A `Place` i
 position, and a time `since` before which events are skipped. A `since` of 0 skips none.
 """
 
+from functools import partial
 from typing import Final
 
 from django.http import HttpResponse
@@ -12,14 +13,16 @@ from rest_framework.request import Request
 from tasks_app.api.description.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.requests import long_polling
-from tasks_app.api.requests.feed_cursors import AFTER_DESCRIPTION, feed_cursor, feed_place
+from tasks_app.api.requests.feed_cursors import AFTER_DESCRIPTION, NOW, Start, feed_cursor, feed_start, require_no_gap
 from tasks_app.api.responses.documents import Document, event_document, log_document
 from tasks_app.api.views.references import accepts_reference
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.tasks.queries import event_feed, feed_gaps
 from tasks_app.domain.tasks.queries.event_feed import Place
+from tasks_app.instants import format_rfc3339
 from tasks_app.limits import WAIT_MS_MAX
-from tasks_app.models import Event
+from tasks_app.models import Event, FeedEntryKind
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, page, ref
 
@@ -27,13 +30,13 @@ TAG: Final = "events"
 
 
 class _Events(Endpoint):
-    def serialize(self, event: Event, since: int = 0) -> Document:
+    def serialize(self, event: Event, since: int = 0, complete_from: int = 0) -> Document:
         """Serializes an event, with the cursor from which `GET /v1/events?after=` continues behind it.
 
-        The cursor has the event's position and the reader's `since`. If the event has no position yet, it has the ID.
+        The cursor has the event's position and the reader's two times. An event without a position has its ID.
         """
         place = event.event_id if event.position is None else Place(event.position, since)
-        return event_document(event, feed_cursor(self.principal, place))
+        return event_document(event, feed_cursor(self.principal, place, complete_from))
 
 
 class TaskEvents(_Events):
@@ -47,10 +50,11 @@ class TaskEvents(_Events):
     )
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
+        complete_from = feed_gaps.complete_from_for_new_reader(self.principal.namespace_id)
         return self.respond_with_page(
             ["task events", self.principal.namespace_id, self.kwargs["task_id"]],  # as sent: it may be a reference
             lambda limit, after: event_feed.of_task(self.principal, task_id, limit=limit, after=after),
-            self.serialize,
+            partial(self.serialize, complete_from=complete_from),
         )
 
 
@@ -79,7 +83,8 @@ class Feed(_Events):
         summary="Read the event feed of the namespace",
         description=(
             "Events are delivered at least once and in a fixed order. The feed never skips an event that commits "
-            "late. `next_cursor` is never null: at the end of the feed, use it to poll for new events."
+            "late. `next_cursor` is never null: at the end of the feed, use it to poll for new events. If retention "
+            "has deleted events that come after the cursor, the error's `cursor` continues without them."
         ),
         parameters=[Parameter("after", STRING, AFTER_DESCRIPTION), LIMIT, WAIT_MS],
         responses={200: Returns(ref("Feed"), "A page of events, which may be empty.")},
@@ -87,19 +92,24 @@ class Feed(_Events):
     def get(self, request: Request) -> HttpResponse:
         limit = self.query.page_limit()
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=WAIT_MS_MAX)
-        after, since = self._start()
+        start = self._start()
+        (after, since), complete_from = start
         feed_page = event_feed.read_feed(self.principal, limit=limit, after=after, since=since)
+        require_no_gap(self.principal, [FeedEntryKind.EVENT], start)
         end = Place(feed_page.next_position, since)
-        items = [self.serialize(event, since) for event in feed_page.events]
-        response = self.respond({"items": items, "next_cursor": feed_cursor(self.principal, end)})
+        items = [self.serialize(event, since, complete_from) for event in feed_page.events]
+        document: Document = {"items": items, "next_cursor": feed_cursor(self.principal, end, complete_from)}
+        if self.query.text("after") == NOW:
+            document["read_at"] = format_rfc3339(database_now_us())
+        response = self.respond(document)
         if not items:
-            namespace_id = self.principal.namespace_id
+            watched = {"namespace_id": self.principal.namespace_id, "complete_from": complete_from, **end._asdict()}
             # This does not block. It asks the server to delay the response, and to run the request again after a new
             # event. `_start` then gets `end` back from `earlier_wait`.
-            long_polling.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, **end._asdict())
+            long_polling.hold(self.http, response, wait_ms, kind="events", **watched)
         return response
 
-    def _start(self) -> Place:
+    def _start(self) -> Start:
         """Returns the place from which to read the feed.
 
         After a wait, the request runs again and continues where it was. If it evaluated `after=now` again, it would
@@ -107,5 +117,5 @@ class Feed(_Events):
         """
         wait_state = long_polling.earlier_wait(self.http)
         if "position" in wait_state:
-            return Place(wait_state["position"], wait_state["since"])
-        return feed_place(self.principal, self.query.text("after"))
+            return Start(Place(wait_state["position"], wait_state["since"]), wait_state["complete_from"])
+        return feed_start(self.principal, self.query.text("after"))

@@ -73,6 +73,33 @@ def test_a_subscriber_can_start_now(orbit_server, own, submit):
         assert receive(websocket)["task_id"] == task_id
 
 
+@pytest.mark.parametrize("method", ["follow_events", "subscribe_events"])
+def test_a_listener_from_now_gets_the_events_from_before_its_loop(orbit_server, own, submit, method):
+    submit()
+    with OrbitClient(orbit_server.url, own.token) as client:
+        events = getattr(client, method)(after="now")
+        first = submit()
+        with ThreadPoolExecutor(1) as pool:
+            listening = pool.submit(next, events)
+            while not wait([listening], timeout=1).done:  # A listener that has missed `first` must not wait forever.
+                submit()
+
+    assert listening.result().task_id == first
+
+
+@pytest.mark.parametrize("method", ["follow_events", "subscribe_events"])
+def test_an_async_listener_from_now_gets_the_events_from_before_its_loop(orbit_server, own, submit, method):
+    async def listen():
+        async with AsyncOrbitClient(orbit_server.url, own.token) as client:
+            events = getattr(client, method)(after="now")
+            first = submit()
+            async with asyncio.timeout(10):
+                while (await anext(events)).task_id != first:  # An event from a moment before the call may come too.
+                    pass
+
+    asyncio.run(listen())
+
+
 def test_a_long_poll_from_now_gets_the_event_that_ends_its_wait(orbit_server, own, submit):
     old = submit()
     with OrbitClient(orbit_server.url, own.token) as client, ThreadPoolExecutor(1) as pool:

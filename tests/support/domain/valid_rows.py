@@ -89,7 +89,7 @@ VALID: dict[type[models.Model], Row] = {
     orbit.PlanFiring: {"plan_id": an_id(11), "version": 1, "fire_time": AT, "status": "SKIPPED", "created_at": AT},
     orbit.PlanSet: {"namespace_id": an_id(2), "source": "shop", "digest": "d" * 64, "created_at": AT},
     orbit.PlanSetWorker: {"namespace_id": an_id(2), "worker_id": an_id(16), "plan_set_id": 1, "expires_at": AT},
-    orbit.FeedPruning: {"namespace_id": an_id(2), "kind": "EVENT"},
+    orbit.FeedPruning: {"namespace_id": an_id(2), "kind": "EVENT", "queue_id": an_id(3)},
     orbit.BulkOperation: {
         "bulk_id": an_id(13), "form_key": "key", "verb": "REPLAY", "actor": "ana", "reason": "r", "selection": "[]",
         "results": "{}", "selected": 2, "created_at": AT, "updated_at": AT,

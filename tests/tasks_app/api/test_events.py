@@ -141,7 +141,8 @@ def test_an_empty_page_is_kept_back_and_a_full_one_is_not(caller: Caller, tenant
     path = f"/v1/events?wait_ms=5000&after={full.data['next_cursor']}"
     held = caller.get(path, **node)
     wait = json.loads(held.headers[long_polling.HEADER])
-    assert wait == {"kind": "events", "namespace_id": tenant.namespace_id, "position": 1, "since": 0, "wait_ms": 5000}
+    start = {"position": 1, "since": 0, "complete_from": 0}
+    assert wait == {"kind": "events", "namespace_id": tenant.namespace_id, **start, "wait_ms": 5000}
     assert long_polls.parse_wait(held.headers[long_polling.HEADER]).key == ("events", tenant.namespace_id)
     factories.submit(tenant)
     woken = caller.get(path, **node, **{long_polling.ENVIRON_WAIT: {**wait, "final": False}})

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from orbit_sdk.client import answers
 from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking_base import BlockingBase
+from orbit_sdk.client.feed_starts import NOW
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.resources.tasks import task_path
 from orbit_sdk.client.subscriptions import Pushed, Subscription
@@ -54,11 +55,16 @@ class HistoryMethods(BlockingBase):
     def follow_events(self, *, after: str | None = None, wait_ms: int = 20_000) -> Iterator[Event]:
         """Iterate over the event feed indefinitely. To resume, pass the `cursor` of the last event you processed.
 
-        With `after="now"`, it skips the events from before the iteration begins.
+        With `after="now"`, it skips the events from before this call. If retention has deleted events that come after
+        the cursor, it raises InvalidArgument, whose `detail("cursor")` continues without them.
 
         If Orbit stops responding, the request is retried for a minute. Then the error is raised.
         """
-        return self._items_through_outages(answers.feed(after, wait_ms))
+
+        def items_after(start: str | None) -> Iterator[Event]:
+            return self._items_through_outages(answers.feed(start, wait_ms))
+
+        return self._from_now(items_after) if after == NOW else items_after(after)
 
     @looks_up_queues
     def subscribe_events(
@@ -68,12 +74,16 @@ class HistoryMethods(BlockingBase):
 
         With `operations`, it also yields an `OperationEvent` for each status change of an operation intent. For each
         queue in `depth`, it also yields a `QueueDepth`, at most once a second. With `events=False`, it yields no task
-        events. With `after="now"`, it skips what happened before the iteration begins.
+        events. With `after="now"`, it skips what happened before this call.
 
         If the connection is lost, it reconnects and resumes. After a minute without success, the error is raised.
         """
         if isinstance(depth, str) or not isinstance(depth, Sequence):
             raise InvalidRequest("depth", "must be a list of queue names or ids")
         queue_ids = [self.credentials.queue_id(queue, place="depth") for queue in depth]
-        subscription = Subscription(after, operations, queue_ids, self._numbers, self._close_detector(), events)
-        return self._pushed_items(subscription)
+        was_closed = self._close_detector()
+
+        def items_after(start: str | None) -> Iterator[Pushed]:
+            return self._pushed_items(Subscription(start, operations, queue_ids, self._numbers, was_closed, events))
+
+        return self._from_now(items_after, with_operations=operations) if after == NOW else items_after(after)

@@ -310,5 +310,10 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         data=OBJECT,
     ),
     "TaskLogs": response_object(items=array_of(_LOG)),
-    "Feed": response_object(items=array_of(ref("TaskEvent")), next_cursor=STRING),
+    "Feed": response_object(
+        ["read_at"],
+        items=array_of(ref("TaskEvent")),
+        next_cursor=STRING,
+        read_at=described(ref("Instant"), "The server's time. It is present if `after` is `now`."),
+    ),
 }

@@ -17,9 +17,9 @@ express `since` as the lowest possible ID of that time, `ids.id_floor`.
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from django.db.models import Min, Q
+from django.db.models import Min, Q, QuerySet
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
@@ -129,6 +129,19 @@ def start_now(namespace_id: str) -> Place:
     # If no older event is left without a position, the reader has nothing to skip, and needs no `since`.
     has_history = bool(oldest) and oldest[0] < ids.id_floor(since + _ID_LEAD_US)
     return Place(head_position(namespace_id), since if has_history else 0)
+
+
+def start_at(namespace_id: str, at_us: int) -> Place:
+    """Returns a place from which a reader gets the events from that time on, and all that commit from now on."""
+    return rewound(start_now(namespace_id), Event.objects.all(), namespace_id, at_us)
+
+
+def rewound(place: Place, entries: QuerySet[Any], namespace_id: str, at_us: int) -> Place:
+    """Moves a place back to before the namespace's `entries` from that time on. Their IDs must begin with the time."""
+    later = using_index(entries.filter(pk__gte=ids.id_floor(at_us), created_at__gte=to_datetime(at_us)), PRIMARY)
+    first = later.aggregate(first=Min("position", filter=Q(namespace_id=namespace_id)))["first"]
+    position = place.position if first is None else min(place.position, int(first) - 1)
+    return Place(position, min(place.since, at_us))
 
 
 def start_before_end(namespace_id: str, count: int) -> Place:

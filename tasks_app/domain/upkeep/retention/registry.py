@@ -29,15 +29,21 @@ A `Kind` has a name, a function that returns its period in days, and the functio
 rows. Its `Scan` says whether a round continues where the last one stopped; by default it starts at the first row.
 """
 
+from collections.abc import Sequence
+from dataclasses import replace
+
 from django.conf import settings
 
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.reports import throughput
+from tasks_app.domain.tasks.queries import feed_gaps
 from tasks_app.domain.upkeep import sequences
 from tasks_app.domain.upkeep.retention import (
     deleted_plans,
     generated_keys,
     old_tasks,
     old_throughput,
+    queries,
     short_history,
     simple_kinds,
     submission_audit,
@@ -51,6 +57,12 @@ from tasks_app.domain.upkeep.retention.simple_kinds import (
     expiring_with_newest_task,
 )
 from tasks_app.models import Burst, UniqueKey
+
+
+def _delete_events(tx: Tx, event_ids: Sequence[str], cutoff: int) -> int:
+    feed_gaps.record_deleted_events(event_ids)
+    return queries.delete_rows(tx, "orbit_event", "event_id", event_ids)
+
 
 _BUILT_IN_KINDS = (
     Kind(
@@ -70,7 +82,10 @@ _BUILT_IN_KINDS = (
         Scan.FROM_LAST_ROUND,
         find_overdue=succeeded_tasks.find_overdue_succeeded,
     ),
-    expiring_by_age_after_task("events", "orbit_event", "event_id", lambda: settings.ORBIT.retain_events_days),
+    replace(
+        expiring_by_age_after_task("events", "orbit_event", "event_id", lambda: settings.ORBIT.retain_events_days),
+        delete=_delete_events,
+    ),
     expiring_by_age("task logs", "orbit_task_log", "attempt_id", lambda: settings.ORBIT.retain_task_logs_days),
     expiring_by_age_after_task(
         "receipts", "orbit_idempotency_record", "record_id", lambda: settings.ORBIT.retain_receipts_days

@@ -15,6 +15,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.queries import feed_gaps
 from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tasks.queries.replay_order import in_batches
 from tasks_app.domain.upkeep.retention import queries, short_history, task_trees
@@ -135,7 +136,10 @@ def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
 
 
 def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
-    """Returns the statements that delete the tasks' events, and the audit entries of their submissions."""
+    """Returns the statements that delete the tasks' events, and the audit entries of their submissions.
+
+    The events are recorded as deleted, for the readers of the feed.
+    """
     of_tasks = f"IN ({dialect.placeholders(task_ids)})"
     events_by_task = f"orbit_event{tx.dialect.force_index('event_of_task')}"
     entries_by_object = f"orbit_audit_entry{tx.dialect.force_index('audit_of_object')}"
@@ -148,6 +152,7 @@ def _delete_history_statements(tx: Tx, task_ids: Sequence[str]) -> list[Query]:
     if not short_history.is_configured("retain_events_days"):
         event_ids = [event_id for (event_id,) in events]
         for row_ids in in_batches(event_ids, ROWS_MAX):
+            feed_gaps.record_deleted_events(row_ids)
             statements.append(delete_statement("orbit_event", "event_id", row_ids))
     if not short_history.is_configured("retain_audit_days", "retain_submission_audit_days"):
         audit_ids = [audit_id for audit_id, action in entries if action in SUBMISSION_ACTIONS]

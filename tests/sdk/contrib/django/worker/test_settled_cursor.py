@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.test import override_settings
@@ -15,6 +16,7 @@ from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.models.events import EventPage
+from orbit_sdk.tasks.settled import read_feed
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.support.sdk.backend import settings_of
 
@@ -123,6 +125,15 @@ def test_an_app_runs_each_follower_once_across_a_new_secret_key(
 
     assert RECORDED == [1, 2]
     assert restarts(caplog) == ["WARNING"]
+
+
+def test_a_reader_behind_retention_continues_where_it_was(caplog: pytest.LogCaptureFixture) -> None:
+    details = [{"field": "after", "reason": "is behind retention", "cursor": "resumed"}]
+    client = Mock(events=Mock(side_effect=[InvalidArgument(code="", status=400, message="", details=details), "page"]))
+
+    assert read_feed(client, "old", wait_ms=None) == ("page", True)
+    assert client.events.call_args.kwargs["after"] == "resumed"
+    assert "Retention has deleted" in caplog.text
 
 
 def test_a_rejected_cursor_is_replaced_even_if_the_feed_is_empty(orbit: InMemoryOrbit, feed: SignedFeed) -> None:

@@ -33,9 +33,13 @@ class TestCancel:
         entries = AuditEntry.objects.filter(actor=operator.user.username, reason="mended")
         assert sorted(entry.action for entry in entries) == ["task.cancel", "task.cancel", "tasks.bulk_cancel"]
 
-    def test_finished_and_unknown_tasks_are_not_selected(self, world: World, operator):
-        world.failed(), world.unknown()
+    def test_finished_tasks_are_not_selected(self, world: World, operator):
+        world.failed()
         assert "No matching task can be canceled" in text(operator.get(EVERYTHING))
+
+    def test_the_form_proposes_to_cancel_the_children(self, world: World, operator):
+        world.ready()
+        assert operator.get(EVERYTHING).context["form"]["children"].value() is True
 
     def test_a_task_that_finished_in_the_meantime_is_reported_as_skipped(self, world: World, operator):
         running = world.started()

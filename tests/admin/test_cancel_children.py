@@ -35,16 +35,15 @@ def states(family: Family) -> list[TaskState]:
     return [f.state(one) for one in (family.parent.pk, family.unknown, *family.queued)]
 
 
-def test_the_operator_must_choose_what_happens_to_the_children(family: Family, operator: Client):
-    with f.nothing_changes():
-        response = send(operator, "task.cancel", family.parent)
+def test_the_form_counts_the_children_and_proposes_to_cancel_them(family: Family, operator: Client):
+    response = operator.get(address("task.cancel", family.parent))
 
-    assert set(response.context["form"].errors) == {"children"}
+    assert response.context["form"]["children"].value() == "cancel"
     assert "3 unfinished child tasks" in text(response) and "1 child task has an unknown outcome" in text(response)
 
 
 def test_descendants_are_canceled_with_the_parent(family: Family, operator: Client):
-    send(operator, "task.cancel", family.parent, children="cancel")
+    send(operator, "task.cancel", family.parent)
 
     assert states(family) == ["CANCELED", "UNKNOWN", "CANCELED", "CANCELED"]
     page = text(operator.get(detail(family.parent)))

@@ -353,7 +353,7 @@ def test_calls_that_wait_for_a_large_cancel_do_not_fill_the_batches(project, is_
 def test_a_large_tree_takes_several_rounds_in_which_other_cancels_are_delivered(project, monkeypatch):
     monkeypatch.setattr("tasks_app.domain.tasks.controls.relayed_cancels.WORK_SECONDS", 0)
     other, parent = f.running(project.tenant), f.running(project.tenant, **TAGGED)
-    f.submit_many(project.tenant, 450, **f.child_of(parent))
+    f.submit_many(project.tenant, 650, **f.child_of(parent))
     f.wait(parent, children=True)
     project.store_cancel_all()
     with transaction.atomic():
@@ -418,6 +418,6 @@ def test_children_that_a_running_parent_submits_later_are_canceled(project, way)
 def test_the_option_children_leaves_later_children_alone(project):
     parent = f.running(project.tenant, **TAGGED)
 
-    project.cancel("filter")
+    project.client.cancel_tasks(tag=TAG, children=True, tree=False)
 
     assert f.state(f.submit_child(project.tenant, parent)) == "READY"

@@ -177,7 +177,7 @@ def test_a_cancel_waits_for_a_server_that_has_its_route(monkeypatch) -> None:
 
     with monkeypatch.context() as patch:
         patch.setattr(orbit, "cancel_task_tree", no_such_path)
-        assert OutboxControl(outbox.reference_of("k"), lambda: orbit).cancel_tree(None) is None
+        assert OutboxControl(outbox.reference_of("k"), lambda: orbit).cancel(None, children=True) is None
     Relay(orbit).run_once()
 
     assert [task.state for task in orbit.list_tasks()] == ["CANCELED"]
@@ -186,7 +186,7 @@ def test_a_cancel_waits_for_a_server_that_has_its_route(monkeypatch) -> None:
 def test_a_cancel_that_an_old_relay_refused_is_delivered(send: SendBatch) -> None:
     call("k")
     control = OutboxControl(outbox.reference_of("k"), InMemoryOrbit)
-    control.cancel_tree(None)
+    control.cancel(None, children=True)
     OutboxCommand.objects.update(**{**OLD_REFUSAL, "error_message": "reason: must be a string"})
     assert (control.refusals(), find_refusals("")) == ([], None)
 

@@ -30,7 +30,7 @@ from .commands import COMMANDS_PER_ROUND, IS_CANCELING, Command, Delivery, TaskT
 from .due_commands import DEFERRED, END_OF_GROUP, Due, Page, due_pages
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE
-from .tree_cancels import CancelRequest, is_tree, request_of
+from .tree_cancels import CancelRequest, request_of
 
 PLACEHOLDERS_MAX = 32  # in one request
 TOO_LATE = "FAILED_PRECONDITION"  # the error code of a cancel that its task's state forbids
@@ -102,9 +102,8 @@ class RoundDelivery(Delivery[TaskT]):
     def _deliver_page(self, page: Page) -> None:
         """Send a page's cancels together, and then deliver the commands that are left one by one."""
         plan = self._prepare_page(page)
-        for cancels in _split_into_requests(plan.cancels):
-            if not self._is_cut_off():
-                self._send_together(cancels, plan)
+        if plan.cancels and not self._is_cut_off():
+            self._send_together(plan.cancels, plan)
         references = list(dict.fromkeys(plan.one_by_one))
         for reference in references[:COMMANDS_PER_ROUND]:
             if not self._is_cut_off():
@@ -190,6 +189,13 @@ class RoundDelivery(Delivery[TaskT]):
     def _send_together(self, cancels: Sequence[_Cancel], plan: _Plan) -> None:
         """Send the cancels in one request, and record the answers. Add what is left to `plan.one_by_one`."""
         answers = self._cancel_together(_requests_by_task(cancels, plan.cut_group))
+        # A large tree uses up the time of its request. That must not delay the cancels of other groups.
+        unfinished = [cancel for cancel in cancels if answers.get(cancel.task_id) == CancelAnswer(pending=UNFINISHED)]
+        unfinished_groups = {cancel.due.group for cancel in unfinished}
+        if len(unfinished_groups) > 1:
+            for group in sorted(unfinished_groups):
+                of_group = [cancel for cancel in unfinished if cancel.due.group == group]
+                answers |= self._cancel_together(_requests_by_task(of_group, plan.cut_group))
         delivered_ids, deferred_ids = [], []
         for command, task_id, _, has_later_signals in cancels:
             answer = answers.get(task_id)
@@ -306,20 +312,6 @@ class RoundDelivery(Delivery[TaskT]):
     def _is_cut_off(self) -> bool:
         """Whether Orbit could not be reached in this round, which ends the round. The SDK's relay overrides this."""
         return False
-
-
-def _split_into_requests(cancels: Sequence[_Cancel]) -> list[list[_Cancel]]:
-    """Return the cancels of each request. Groups share one request, except that each group with a tree has its own.
-
-    Canceling a tree can take many rounds. That must not delay the deferred cancels of other groups.
-    """
-    groups_with_trees = {cancel.due.group for cancel in cancels if is_tree(cancel.command.payload)}
-    requests: dict[datetime | None, list[_Cancel]] = defaultdict(list)
-    for cancel in cancels:
-        # The key None stands for the request that all groups without a tree share.
-        own_group = cancel.due.group if cancel.due.group in groups_with_trees else None
-        requests[own_group].append(cancel)
-    return list(requests.values())
 
 
 def _requests_by_task(cancels: Sequence[_Cancel], cut_group: datetime | None) -> dict[str, CancelRequest]:

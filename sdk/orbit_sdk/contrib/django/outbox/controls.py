@@ -43,7 +43,7 @@ class OutboxControl:
         self._destination = destination
         self._alias = entries.database()
 
-    def cancel(self, reason: str | None, *, children: bool | None) -> Task | None:
+    def cancel(self, reason: str | None, *, children: bool | None = None) -> Task | None:
         """Store a cancel. Return the task if the cancel could be delivered at once, or else None."""
         payload: str | tree_cancels.Payload | None = reason
         if children is not False:

@@ -72,7 +72,8 @@ def apply(event):
 def read():
     rows = Delivery.objects.order_by("pk")
     return {
-        "rows": [{**row, "pid": bool(row["pid"])} for row in rows.values()],
+        # An earlier release lacks the field `tenant`, and leaves its column NULL.
+        "rows": [{"tenant": None, **row, "pid": bool(row["pid"])} for row in rows.values()],
         "in_queue": sorted(row.pk for row in deliveries.waiting()),
         "to_discard": [row.pk for row in rows if revocations.revoked_at(row, {})],
     }

@@ -66,6 +66,7 @@ from orbit_sdk.contrib.django.server.connection import create_client, has_develo
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.controls import check_reason, warn_of_refused
@@ -205,6 +206,12 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         self.validate_task(task)
         return enqueueing.enqueue(self, task, args, kwargs)
 
+    async def aenqueue(  # type: ignore[override]  # The result is not generic.
+        self, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> OrbitTaskResult:
+        with workflow_calls.from_coroutine():
+            return await sync_to_async(self.enqueue)(task=task, args=args, kwargs=kwargs)
+
     def enqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
         """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order.
 
@@ -214,7 +221,8 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         return bulk.enqueue_many(self, task, calls)
 
     async def aenqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
-        return await sync_to_async(self.enqueue_many)(task, calls)
+        with workflow_calls.from_coroutine():
+            return await sync_to_async(self.enqueue_many)(task, calls)
 
     # -- Schedules
 

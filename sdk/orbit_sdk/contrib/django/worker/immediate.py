@@ -10,6 +10,7 @@ sends it.
 
 import secrets
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from functools import partial
@@ -31,6 +32,7 @@ from orbit_sdk.contrib.django.worker.execution import run_attempt
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import FailedPrecondition
 from orbit_sdk.internals.django import run_immediately
+from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.simulation.orbit import SimulatedOrbit
 from orbit_sdk.simulation.store import TaskRow
@@ -46,6 +48,8 @@ if TYPE_CHECKING:
     from django.tasks.backends.immediate import ImmediateBackend
 
 STEPS_MAX = 1000  # as on a server
+# The results of the calls that the running workflow and its descendants have made, by their keys.
+_workflow_results: ContextVar[dict[str, "ImmediateResult"] | None] = ContextVar("orbit_immediate_calls", default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,8 +125,22 @@ class _FinishedControl:
 def enqueue(
     backend: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
-    """Run the task, in place of `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
+    """Run the task, in place of `ImmediateBackend.enqueue`. A call that a workflow repeats gets its first result."""
     backend.validate_task(task)
+    results = _workflow_results.get()
+    key = workflow_calls.next_key(task.module_path, (args, kwargs))
+    with workflow_calls.unkeyed():
+        if results is None or key is None:
+            return _run_call(backend, task, args, kwargs)
+        if key not in results:
+            results[key] = _run_call(backend, task, args, kwargs)
+        return results[key]
+
+
+def _run_call(
+    backend: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> ImmediateResult:
+    """Run the task. Django itself runs one that needs nothing of Orbit."""
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
     options = options_of(task, backend)
     with as_invalid_task(task):
@@ -183,6 +201,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         # The result of each task, so that a child keeps its result from one attempt to the next.
         self._results = {root.id: root}
         self._root = root
+        self._workflow_results: dict[str, ImmediateResult] = {}
         self._handlers = Handlers()
         # `_run_django_task` stores a KeyboardInterrupt here, because the worker's code turns it into a failed attempt.
         # `_run` then raises it again.
@@ -231,7 +250,11 @@ class _ImmediateOrbit(SimulatedOrbit):
         if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
             self.store.finish(task, _too_many_steps())
             return
-        super()._run(task, handler)
+        reset_token = _workflow_results.set(self._workflow_results)
+        try:
+            super()._run(task, handler)
+        finally:
+            _workflow_results.reset(reset_token)
         if self._interrupt is not None:
             raise self._interrupt
 

@@ -240,6 +240,24 @@ def test_middleware_and_receivers_are_no_part_of_the_workflow(orbit, settings):
     assert sorted(sent) == ["middleware", "middleware", "own", "receiver", "receiver"]
 
 
+def test_timing_does_not_decide_which_call_of_a_branch_is_which(orbit):
+    send, ids = task(receipt), set()
+
+    async def body(context):
+        async def branch(name, turns):
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            ids.add((name, (await send.aenqueue(name)).id))
+
+        await send.aenqueue(f"attempt {context.attempt}")
+        await asyncio.gather(branch("a", 2 - context.attempt), branch("b", context.attempt - 1))
+        await context.sleep("pause", 60)
+
+    start(body)
+    run(orbit)
+    assert (sorted(sent), len(ids)) == (["a", "attempt 1", "b"], 2)
+
+
 def test_calls_from_a_thread_pool_belong_to_their_step(orbit, settings):
     settings.TASKS = settings_of(SUBMIT_SECONDS=1)
     send = task(receipt)
@@ -257,6 +275,18 @@ def test_calls_from_a_thread_pool_belong_to_their_step(orbit, settings):
     start(body)
     run(orbit)
     assert sorted(sent) == ["a", "a", "x", "y"]
+
+
+def test_the_immediate_backend_runs_each_call_once(settings):
+    settings.TASKS = settings_of(IMMEDIATE)
+    send, ids = task(receipt), set()
+
+    def body(context):
+        ids.add(send.enqueue("receipt").id)
+        sleep_three_times(context)
+
+    assert start(body).status == "SUCCESSFUL"
+    assert (sent, len(ids)) == (["receipt"], 1)
 
 
 @pytest.mark.parametrize("outbox", [True, False])

@@ -313,8 +313,31 @@ def test_a_step_that_completes_during_the_request_is_not_lost(world: World, monk
     assert "charge" in records(replays.replay(world.tenant.principal, f.id_of(offer), key="k").task_id)
 
 
-def test_the_replay_form_warns_that_published_children_are_submitted_again(world: World, operator: Client):
-    assert "ctx.publish()" in text(operator.get(address("task.replay", world.failed_with_a_queued_child())))
+@pytest.mark.parametrize(("choice", "is_repeated"), [("keep", False), ("none", True)])
+def test_only_starting_over_submits_a_published_child_again(world: World, operator: Client, choice, is_repeated):
+    def publish(parent: Any) -> bool:
+        key = f"child:{parent.task.task_id}:1"
+        return not f.accept(world.tenant, key=key, delay_ms=600_000, **f.child_of(parent)).receipt.deduplicated
+
+    publish(first := world.started())
+    f.finish(first, Report.FAILED)
+    failed = task(f.id_of(first))
+    assert "Start over. Submit all child tasks again." in text(operator.get(address("task.replay", failed)))
+    send(operator, "task.replay", failed, steps=choice, checked="on", reason="Fixed")
+    assert publish(f.run_one(world.tenant)) is is_repeated
+
+
+@pytest.mark.parametrize("edits", [Edits(payload="2"), Edits(rerun_repeatable=True)])
+def test_a_corrected_replay_submits_only_the_children_that_differ(world: World, edits: Edits):
+    def publish(parent: Any, *payloads: str) -> list[bool]:
+        fields = {"delay_ms": 600_000, **f.child_of(parent)}
+        keys = {f"child:{parent.task.task_id}:{number}": payload for number, payload in enumerate(payloads)}
+        return [f.accept(world.tenant, key=key, payload=keys[key], **fields).receipt.deduplicated for key in keys]
+
+    publish(first := world.started(), '"a"', '"wrong"')
+    f.finish(first, Report.FAILED)
+    replays.replay(world.tenant.principal, f.id_of(first), key="k", edits=edits)
+    assert publish(f.run_one(world.tenant), '"a"', '"b"') == [True, False]
 
 
 def test_a_replay_that_has_run_and_is_waiting_cannot_be_undone(world: World, operator: Client):

@@ -15,15 +15,16 @@ Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]  # runs SQL wit
 def with_continued_originals(select: Select, task_id: str, *, table_prefix: str = "") -> list[str]:
     """Return the IDs of the tasks whose children count as children of this task.
 
-    The first is the task itself. A replay that has inherited its original's steps does not submit the same children
-    again, so the original follows. That original may in turn be such a replay.
+    The first is the task itself. Unless it starts over, a replay does not submit its original's children again, so
+    the original follows. That original may in turn be such a replay.
     """
-    # A step that a replay has inherited has attempt 0, because none of the replay's own attempts recorded it.
+    # A replay that 1.10.0 has stored lacks `first_task_id`. It continues its original if it has inherited a step, which
+    # has attempt 0.
     copied = f"SELECT 1 FROM {table_prefix}orbit_step s WHERE s.task_id = %s AND s.attempt = 0 AND s.state = 'DONE'"
     original = f"SELECT replayed_from FROM {table_prefix}orbit_task WHERE task_id = %s AND replayed_from IS NOT NULL"
     task_ids = [task_id]
     while True:
-        rows = select(f"{original} AND EXISTS ({copied})", [task_ids[-1]] * 2)
+        rows = select(f"{original} AND (first_task_id IS NOT NULL OR EXISTS ({copied}))", [task_ids[-1]] * 2)
         original_ids = [original_id for (original_id,) in rows]
         if not original_ids:
             return task_ids

@@ -28,9 +28,10 @@ from tasks_app.admin.task_actions.task_forms import (
     open_step,
     sentences,
 )
-from tasks_app.domain.tasks.workflows.children import is_flow
+from tasks_app.databases.transactions import reading
 from tasks_app.domain.tasks.workflows.inheritance import Records
 from tasks_app.models import Child, Step, Task
+from tasks_app.shared.child_counts import with_continued_originals
 from tasks_app.states import RetryMode, Steps
 from tasks_app.wire.strict_json import parse_document
 
@@ -54,15 +55,15 @@ def _names(steps: Sequence[Step]) -> str:
     return listed([step.name for step in steps])
 
 
+def _has_children(task: Task) -> bool:
+    """Whether the task, or one that it continues, has submitted children."""
+    with reading() as tx:
+        parent_ids = with_continued_originals(tx.rows, task.pk)
+    return Child.objects.filter(parent_id__in=parent_ids).exists()
+
+
 def _caution(task: Task) -> str:
     """Warns about work that the new task may repeat even if it keeps all recorded steps."""
-    # A flow (a chain, a group or a chord) has children too, but no handler of the user's submits them.
-    has_own_children = Child.objects.filter(parent_id=task.pk).exists() and not is_flow(task.namespace_id, task.pk)
-    published = _("If the handler calls ctx.publish() outside a step, the new task submits those child tasks again.")
-    return sentences(_side_effect_warning(task), published if has_own_children else None)
-
-
-def _side_effect_warning(task: Task) -> str | None:
     if step := open_step(task):
         warning = _("The step “%(step)s” was interrupted and may have taken effect. The new task runs it again.")
         return warning % {"step": step}
@@ -70,21 +71,21 @@ def _side_effect_warning(task: Task) -> str | None:
     # the new task repeats all of its work.
     if task.attempts and task.retry_mode != RetryMode.SAFE and task.steps < Steps.RECORDED:
         return str(_("This task is not marked as safe to retry. Check that its last attempt left no side effects."))
-    return None
+    return ""
 
 
-def _repeated_by_starting_over(records: Records) -> str:
+def _repeated_by_starting_over(records: Records, *, has_children: bool) -> str:
     """Names the work that must not run twice. It is empty if starting over needs no confirmation."""
     warnings: list[StrOrPromise] = []
     if once_only := records.once_only():
         warnings.append(_("Starting over repeats these once-only steps: %(names)s.") % {"names": _names(once_only)})
-    if records.has_children():
+    if has_children:
         warnings.append(_("Starting over submits the child tasks again."))
     return sentences(*warnings)
 
 
 class ReplayForm(ReasonForm):
-    """Asks for the new task's priority and, if the task has recorded steps, which of them to keep."""
+    """Asks for the new task's priority and, if the task has recorded steps or children, which of them to keep."""
 
     # The first two fields exist only in `EditAndReplayForm`.
     field_order = ("payload", "other_format", "steps", "checked", "priority", "reason")
@@ -103,17 +104,25 @@ class ReplayForm(ReasonForm):
         priority_help = _("Leave empty to keep the priority %(priority)s.")
         self.fields["priority"].help_text = priority_help % {"priority": self.target.priority}
         records = Records(self.target.pk)
+        has_children = records.has_children() or _has_children(self.target)
         # `checked` is the checkbox that confirms starting over. It is needed only if that would repeat risky work.
-        if repeated := _repeated_by_starting_over(records):
+        if repeated := _repeated_by_starting_over(records, has_children=has_children):
             self.fields["checked"].help_text = repeated
         else:
             del self.fields["checked"]
-        if not records.all:
+        if not records.all and not has_children:
             del self.fields["steps"]
             return
         field = cast(forms.ChoiceField, self.fields["steps"])
-        field.choices = self._step_choices(records)
-        field.help_text = self.steps_help(records)
+        if records.all:
+            field.choices = self._step_choices(records)
+            field.help_text = self.steps_help(records)
+        else:
+            field.label = _("Child tasks")
+            field.choices = [
+                (StepChoice.KEEP.value, _("Keep them. Only those that never started are submitted again.")),
+                (StepChoice.START_OVER.value, _("Start over. Submit all child tasks again.")),
+            ]
         if self.preselects_steps:
             field.initial = StepChoice.KEEP.value
         else:

@@ -80,8 +80,9 @@ def test_retries_send_only_the_mails_that_are_missing(mailing, handler):
     mailing.body = publishing(range(5), retry=RetryPolicy.safe(7))  # A deploy has changed an option too.
     second = mailing.replay(first, "FAILED")
     mailing.body = publishing(range(6), fails=False)
-    mailing.replay(second, "SUCCEEDED")
+    third = mailing.replay(second, "SUCCEEDED")
     assert sorted(mailing.sent) == list(range(6))
+    assert mailing.orbit.task_child_counts(third).succeeded == 6
 
 
 def test_starting_over_sends_them_again_and_its_retry_does_not(mailing):
@@ -96,8 +97,10 @@ def test_a_retry_submits_the_children_that_were_canceled_before_they_started(mai
     first = mailing.start()
     canceled = mailing.cancel_waiting()
     mailing.body = publishing("abc")
-    mailing.replay(mailing.replay(first, "FAILED"), "FAILED")
+    last = mailing.replay(mailing.replay(first, "FAILED"), "FAILED")
     assert sorted(mailing.sent) == ["a", "b", "c"]
+    counts = mailing.orbit.task_child_counts(last)
+    assert (counts.total, counts.succeeded) == (3, 3)
     assert all(mailing.orbit.get_task(task_id).replayed_as for task_id in canceled)
 
 

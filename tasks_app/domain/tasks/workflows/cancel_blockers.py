@@ -54,5 +54,9 @@ def _parents_among(rows: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks that have children of their own, or may have inherited some."""
     started = [row.task_id for row in rows if row.attempts]
     parents = set(Child.objects.filter(parent_id__in=started).values_list("parent_id", flat=True).distinct())
-    # A replay that has inherited steps may also have inherited the children that those steps record.
-    return parents | {row.task_id for row in rows if row.replayed_from and row.steps}
+    replays = [row for row in rows if row.replayed_from]
+    original_ids = {row.replayed_from for row in replays} | {row.first_task_id for row in replays if row.first_task_id}
+    originals = Child.objects.filter(parent_id__in=original_ids).values_list("parent_id", flat=True).distinct()
+    with_children = set(originals)
+    heirs = {row.task_id for row in replays if row.steps or {row.replayed_from, row.first_task_id} & with_children}
+    return parents | heirs

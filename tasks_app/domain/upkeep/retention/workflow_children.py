@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.tasks.queries.replay_order import chains
+from tasks_app.domain.tasks.workflows.inheritance import NEVER_STARTED
 from tasks_app.models import Child, Task
 from tasks_app.states import Steps, TaskState
 
@@ -16,16 +17,22 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
     """Returns the expired tasks that no workflow needs. `parents` maps task IDs to their parents' IDs.
 
     The children of an unsuccessful workflow are kept until it is deleted itself, because its replay would read them.
+    Any other unsuccessful parent keeps those that never started, because its replay would submit them again.
     """
     if not parents:
         return list(expired)
-    workflows = with_ids(Task, set(parents.values())).exclude(steps=Steps.NONE).exclude(state=TaskState.SUCCEEDED)
-    kept = set(workflows.values_list("pk", flat=True))
+    unsuccessful = with_ids(Task, set(parents.values())).exclude(state=TaskState.SUCCEEDED)
+    steps_by_parent = dict(unsuccessful.values_list("pk", "steps"))
+    never_started: set[str] = set()
+    if Steps.NONE in steps_by_parent.values():
+        never_started.update(with_ids(Task, expired).filter(NEVER_STARTED).values_list("pk", flat=True))
     deletable = []
     for task_id in sorted(expired):  # A parent's ID is before those of its children.
-        if parents.get(task_id) not in kept:
+        parent_steps = steps_by_parent.get(parents.get(task_id, ""))
+        is_needed = parent_steps is not None and (parent_steps != Steps.NONE or task_id in never_started)
+        if not is_needed:
             deletable.append(task_id)
-            kept.discard(task_id)  # If this task is itself a workflow, its children can go with it.
+            steps_by_parent.pop(task_id, None)  # If this task is itself a parent, its children can go with it.
     return deletable
 
 

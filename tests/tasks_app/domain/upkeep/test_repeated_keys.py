@@ -1,0 +1,19 @@
+"""Retention keeps what a workflow or a replay needs in order not to repeat or lose a call."""
+
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.rules.endings import Report
+from tests.support.domain.retention import in_days as in_days
+from tests.support.domain.retention import prune
+from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks
+from tests.tasks_app import factories as f
+from tests.tasks_app.factories import Tenant
+
+
+def test_a_late_retry_still_submits_a_child_that_was_canceled_before_it_started(tenant: Tenant, in_days):
+    parent = f.running(tenant)
+    f.cancel(tenant, f.submit_child(tenant, parent, key=f"child:{parent.task.task_id}:1"))
+    f.finish(parent, Report.FAILED)
+    in_days(60, prune)
+
+    replay_id = replays.replay(tenant.principal, parent.task.task_id, key="again").task_id
+    assert not f.accept(tenant, key=f"child:{replay_id}:1", **f.child_of(f.run_one(tenant))).receipt.deduplicated

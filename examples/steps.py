@@ -35,7 +35,7 @@ def worker(queue_id: str, books: Path) -> Worker:
     def fulfil(ctx: Context, order: Any) -> Any:
         paid = ctx.using(once=True).step("charge", charge, books, order["id"])
         label = ctx.step("label", print_label, order["id"])
-        photos = ctx.gather([ctx.child("photo.resize", photo) for photo in order["photos"]], strict=True)
+        photos = ctx.gather([ctx.child("photo.resize", photo) for photo in order["photos"]])
         approval = ctx.wait_for("approved", timeout=timedelta(days=2))
         return {"charge": paid["id"], "label": label, "photos": photos, "approved_by": approval["by"]}
 

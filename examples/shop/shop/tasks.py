@@ -37,7 +37,7 @@ def fulfil(context, order_id):
     orders.update(payment="PAID", receipt=receipt)
     invoice = context.child(write_invoice, args=(order_id,))
     points = context.child(award_points, args=(order.email, order.total))
-    context.gather([invoice, points], strict=True)
+    context.gather([invoice, points])
 
 
 @task(retry=3)

@@ -43,7 +43,8 @@ from shop import tasks, views
 from shop.models import Account, Export, Order
 
 from orbit_sdk import ConfigError, Fail, FailedPrecondition, StartRate, SubmitTask, Unknown
-from orbit_sdk.testing import orbit_in_memory
+from orbit_sdk.contrib.django.worker.execution import handler_for
+from orbit_sdk.testing import orbit_in_memory, run_handler
 from orbit_sdk.worker.outcomes import Died
 from tests.guides import examples
 from tests.support.waiting import eventually
@@ -471,6 +472,9 @@ def workflow_patterns(page):
     (undecided := tasks.decide.enqueue("Hotel B")).signal("decision", "withdrawn")
     equal(ended(undecided).result, {"booked": False})
     equal(worker_lines("canceled Hotel", 2), "canceled Hotel A\ncanceled Hotel B\n")
+    handler = handler_for(tasks.reserve_seat, "default")
+    canceled = run_handler(handler, {"args": [1, "Hotel C"], "kwargs": {}}, cancel_reason="REQUESTED")
+    equal((canceled.result, list(canceled.steps)), ({"booked": False}, ["give up hotel"]))
     polling = tasks.poll.enqueue(1)
     eventually(lambda: sent(polling).state == "SCHEDULED", SECONDS)
     contains([step.name for step in orbit.task_steps(polling.id)], "poll 0")

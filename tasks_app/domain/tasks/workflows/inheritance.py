@@ -104,6 +104,8 @@ class Records:
                 discarded.append(wait.first)
                 if wait.last is not None:
                     discarded.append(wait.last)
+        if edits != NO_EDITS:  # Other input may lead to other children, so the replay need not ask for these again.
+            discarded += [step for step in self.all if step_records.is_branch_child(step.name)]
         discarded_names = {step.name for step in discarded if step.begun_at is None}  # never a once-only step
         return [step for step in self.all if step.name not in discarded_names]
 

@@ -68,6 +68,9 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
     )
     unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
     _cancel(unfinished, "revoked")
+    # A call that has joined a unique task keeps its message. Its cancel may leave the task running, and cause no event.
+    may_have_joined = with_these_ids.filter(state=State.WAITING, message__isnull=False).values_list("pk", flat=True)
+    bulk.change(list(may_have_joined), partial(bulk.update, is_urgent=True, check_at=0.0))
     # Each remaining ID has either ended already, or has not been sent yet.
     other_digests = by_digest.keys() - {delivery.id_digest for delivery in unfinished}
     if other_digests:
@@ -186,11 +189,12 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:
     """Write a cancel to the outbox for each delivery's task and its descendants."""
-    payload = tree_cancels.payload_of(reason, require_unfinished=True)
-    targets = [delivery.task_id or delivery.reference for delivery in unfinished]
-    for start in range(0, len(targets), CANCELS_MAX):  # Any number of calls can share an ID.
-        part = targets[start : start + CANCELS_MAX]
-        entry_by_target = cancels.find_entries(part)
+    payload = tree_cancels.payload_of(reason, one_call=True, require_unfinished=True)
+    for start in range(0, len(unfinished), CANCELS_MAX):  # Any number of calls can share an ID.
+        batch = unfinished[start : start + CANCELS_MAX]
+        found = cancels.find_entries([delivery.reference for delivery in batch])
+        part = [_target_of(delivery, found.get(delivery.reference)) for delivery in batch]
+        entry_by_target = {target: found[target] for target in part if target in found}
         # The follower usually learns of a cancel from Orbit's events. An unsent entry may never become a task, and
         # would then cause no event. So `check_at` schedules a check of its delivery. For a few entries,
         # that is at once (0). For many, it is later, so that the relay can deal with them first.
@@ -200,6 +204,12 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         # This also keeps the unsent entries from being sent.
         entry_or_none = {target: entry_by_target.get(target) for target in part}
         cancels.store(entry_or_none, payload, destination_of(orbit_backend().alias))
+
+
+def _target_of(delivery: Delivery, entry: cancels.Entry | None) -> str:
+    """Return the call's reference, which spares other calls that share the task, unless it leads to another task."""
+    leads_to_task = entry is not None and entry.task_id == delivery.task_id
+    return delivery.reference if leads_to_task or not delivery.task_id else delivery.task_id
 
 
 def is_relay_behind() -> bool:

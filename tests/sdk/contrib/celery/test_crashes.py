@@ -202,6 +202,21 @@ class TestWithWorker:
         assert driver.visits("duplicate") == 0
         driver.wait_until_forgotten("duplicate")
 
+    def test_revoking_a_duplicate_leaves_the_unique_task_to_the_first_call(self, driver):
+        for name in ("wanted", "withdrawn"):
+            driver.send(name, "unique.s('shared').set(countdown=3600)")
+            driver.wait_in_orbit(name, "SCHEDULED")
+
+        driver("app.control.revoke('withdrawn')")
+        driver.result("withdrawn", "REVOKED")
+        driver.wait(
+            "OutboxEntry._meta.app_config.get_model('OutboxCommand').objects.filter(state='PENDING').count()", 0
+        )
+        make_due(driver, "wanted")
+
+        assert driver.result("wanted-next") == "shared"
+        driver.result("withdrawn-next", "REVOKED")
+
     def test_keys_come_from_the_arguments(self, driver):
         driver.send("keyed", "keyed.s(7)")
 

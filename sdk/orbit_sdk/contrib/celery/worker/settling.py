@@ -30,7 +30,7 @@ from celery.worker.request import Request
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.celery import deliveries, revocations, tenants
-from orbit_sdk.contrib.celery.messages import as_text
+from orbit_sdk.contrib.celery.messages import as_text, reference_in
 from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.celery.stages import Stage, stage_of
 from orbit_sdk.contrib.celery.worker import erasure, requests, results, time_limits
@@ -109,6 +109,11 @@ class Settlement:
         if task is None or task.replayed_as == delivery.task_id:
             is_old_orphan = time.time() > delivery.starts_at + ORPHAN_SECONDS
             return NextCheck.NEVER if is_old_orphan else NextCheck.ROUTINE
+        if self._has_left(task):
+            if not delivery.has_ended:
+                requests.revoke(self._request(task.handler, task.payload), delivery, "revoked")
+                return NextCheck.SOON
+            return NextCheck.NEVER
         if not delivery.task_id and not delivery.has_ended:
             is_linked = deliveries.link(delivery, task.task_id)  # It stores the task's ID, unless the row has changed.
             # The task may have ended just now, when its event could not yet find the delivery by ID. So read it again.
@@ -126,6 +131,14 @@ class Settlement:
         # if that is safe.
         with inheriting(restore_token_of(task)):
             return self._settle_ended(task)
+
+    def _has_left(self, task: Task) -> bool:
+        """Return whether the call had joined this unique task and was revoked, while the task goes on for others."""
+        delivery = self._delivery
+        has_joined = reference_in(task.payload) not in (None, delivery.reference)
+        if not has_joined or task.state is TaskState.CANCELED or delivery.state not in (State.WAITING, State.REVOKED):
+            return False
+        return revocations.revoked_at(delivery, {}) is not None
 
     def run_canceled(self, task_id: str, request: Request) -> None:
         """End a waiting delivery as REVOKED without asking Orbit. `mass_cancels.py` knows its task to be canceled."""

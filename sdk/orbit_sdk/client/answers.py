@@ -68,14 +68,15 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
         receipt: Receipt = answer.member("receipt", Receipt)
         task: Task | None = answer.member("task", Task | None)
         # The task that a parent or a workflow has submitted before may be in another queue than its repeat asks for.
-        if "queue_id" in requested and not (receipt.deduplicated and repeating_task_of(key)):
-            _checked(receipt, "receipt", {"queue_id": requested["queue_id"]})
+        required = {} if receipt.deduplicated and repeating_task_of(key) else requested
+        if "queue_id" in required:
+            _checked(receipt, "receipt", {"queue_id": required["queue_id"]})
         # The status is 200 for a repeated submission and 201 for a new one. The member `task` may be null, but it must
         # be present.
         if receipt.deduplicated != (answer.status == 200) or "task" not in answer.data:
             raise UnverifiableResponse("the receipt, the status and the task are inconsistent")
         if task is not None:
-            expected = {"task_id": receipt.task_id, "queue_id": receipt.queue_id, **_with_task_id(answer, requested)}
+            expected = {"task_id": receipt.task_id, "queue_id": receipt.queue_id, **_with_task_id(answer, required)}
             _checked(task, "task", expected)
         return Accepted(receipt=receipt, task=task, request_id=answer.request_id)
 

@@ -1,12 +1,13 @@
 """The replay of a parent repeats no child that has started, on a real server and in the in-memory Orbit."""
 
+import asyncio
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
 import pytest
 
-from orbit_sdk import Fail, RetryPolicy, SubmitTask, Worker
+from orbit_sdk import App, Config, Fail, RetryPolicy, SubmitTask, Worker
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.waiting import eventually
 
@@ -27,7 +28,11 @@ class Mailing:
         self.body: Callable[..., object] = lambda ctx: None
         worker.handler("parent")(lambda ctx, payload: self.body(ctx))
         worker.handler("workflow", steps=True)(lambda ctx, payload: self.body(ctx))
+        worker.handler("async workflow", steps=True)(self._await_body)
         worker.handler("mail")(lambda ctx, payload: self.sent.append(payload))
+
+    async def _await_body(self, ctx, payload):
+        await self.body(ctx)
 
     def start(self, handler: str = "parent", until: str = "FAILED") -> str:
         task_id = self.orbit.submit_task(secrets.token_hex(), SubmitTask(self.queue, handler, None)).task_id
@@ -132,3 +137,29 @@ def test_the_replay_of_a_canceled_gather_submits_the_children_that_never_started
     mailing.body = gathering(later="")
     mailing.replay(mailing.reaches(first, "CANCELED"), "SUCCEEDED")
     assert sorted(mailing.sent) == ["a", "b", "c"]
+
+
+def test_a_retry_repeats_no_child_of_a_branch(mailing):
+    async def workflow(ctx):
+        order = "ab" if ctx.task.first_task_id is None else "bac"
+        await asyncio.gather(*(ctx.apublish("mail", name) for name in order))
+        raise Fail("BROKEN", "after the mails")
+
+    mailing.body = workflow
+    replay = mailing.replay(mailing.start("async workflow"), "FAILED")
+    assert (mailing.orbit.get_task(replay).error.code, sorted(mailing.sent)) == ("BROKEN", ["a", "b", "c"])
+
+
+def test_a_handler_sends_an_app_task_once_until_it_starts_over(mailing, queue):
+    app = App(Config(default_queue=queue), client=mailing.orbit)
+    mail = app.task(name="mail", version="v1")(lambda attempt: None)
+
+    def body(ctx):
+        mail.apply_async([secrets.token_hex()], timeout=10 + ctx.attempt)
+        raise Fail("BROKEN", "after the call")
+
+    mailing.body = body
+    retried = mailing.replay(mailing.start("workflow"), "FAILED")
+    assert len(mailing.sent) == 1
+    mailing.replay(retried, "FAILED", steps=False)
+    assert len(mailing.sent) == 2

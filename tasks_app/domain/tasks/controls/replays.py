@@ -41,7 +41,13 @@ from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.submission.duplicates import find_receipt
 from tasks_app.domain.tasks.submission.registry import handler_refs
 from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept
-from tasks_app.domain.tasks.workflows.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
+from tasks_app.domain.tasks.workflows.inheritance import (
+    NO_EDITS,
+    Edits,
+    copy_to_replay,
+    has_entered_result,
+    replay_steps_status,
+)
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import OrbitError
@@ -118,7 +124,7 @@ def replay(
     def inherit(tx: Tx, task: TaskView) -> None:
         """Gives the new task the original's steps, signals, children and parent."""
         if steps:
-            is_corrected = source.is_corrected or edits != NO_EDITS
+            is_corrected = source.is_corrected or edits != NO_EDITS or has_entered_result(source_id)
             continued = {"first_task_id": source.first_task_id or source_id, "is_corrected": is_corrected or None}
             Task.objects.filter(task_id=task.task_id).update(**continued)
         if steps_status != Steps.NONE:

@@ -212,6 +212,11 @@ def _records_for_replay(source_id: str, records: Records, edits: Edits) -> list[
     return sorted(inherited, key=lambda step: step.number)
 
 
+def has_entered_result(task_id: str) -> bool:
+    """Whether an operator has entered or corrected the result of one of the task's steps."""
+    return Step.objects.filter(task_id=task_id, state=StepState.DONE, decided_by__isnull=False).exists()
+
+
 def replay_steps_status(source_id: str, edits: Edits) -> Steps:
     """Returns the replay's `steps` column, which says whether it has recorded steps, only signals, or neither."""
     states = {step.state for step in _records_for_replay(source_id, Records(source_id), edits)}

@@ -6,7 +6,7 @@ tasks             TASKS                     the task's end    its replay is dele
 succeeded         SUCCEEDED                 the task's end    no parent, descendant or webhook needs it
 events            EVENTS                    the event         the task has ended
 task logs         TASK_LOGS                 the attempt's start
-receipts          RECEIPTS                  acceptance        the task has ended
+receipts          RECEIPTS                  acceptance        the task has ended, and no workflow can repeat the key
 generated keys    SUCCEEDED                 acceptance        the task is deleted
 firings           TASKS                     the firing        the task has ended
 deleted plans     like dead letters         the deletion      its firings are deleted
@@ -44,6 +44,7 @@ from tasks_app.domain.upkeep.retention import (
     old_tasks,
     old_throughput,
     queries,
+    receipts,
     short_history,
     simple_kinds,
     submission_audit,
@@ -87,8 +88,12 @@ _BUILT_IN_KINDS = (
         delete=_delete_events,
     ),
     expiring_by_age("task logs", "orbit_task_log", "attempt_id", lambda: settings.ORBIT.retain_task_logs_days),
-    expiring_by_age_after_task(
-        "receipts", "orbit_idempotency_record", "record_id", lambda: settings.ORBIT.retain_receipts_days
+    Kind(
+        "receipts",
+        lambda: settings.ORBIT.retain_receipts_days,
+        receipts.find,
+        deleting_from("orbit_idempotency_record", "record_id"),
+        Scan.FROM_LAST_ROUND,
     ),
     Kind(
         generated_keys.GENERATED_KEYS,

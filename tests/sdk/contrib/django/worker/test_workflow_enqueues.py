@@ -79,7 +79,7 @@ def test_a_repeat_returns_the_first_result_whatever_it_passes(orbit, either_way,
     send, ids = task(receipt, sensitive=sensitive), set()
 
     def body(context):
-        queue = "email"
+        queue = "email" if context.attempt % 2 else "default"
         varying = send.using(queue_name=queue, run_after=timezone.now() + timedelta(seconds=1))
         ids.add(varying.enqueue(f"attempt {context.attempt}").id)
         ids.update(result.id for result in varying.enqueue_many([([context.attempt * 10], {})] * 2))

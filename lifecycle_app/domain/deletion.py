@@ -13,7 +13,7 @@ from lifecycle_app.domain import transitions
 from lifecycle_app.domain.operations import ABSENT
 from lifecycle_app.domain.reconciliation import Right
 from lifecycle_app.domain.transitions import AuditContext
-from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
+from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, StorageNode
 from lifecycle_app.states import NOT_CERTAIN, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
@@ -28,7 +28,8 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
     """Marks the intent as DELETE_PENDING. The delete command is sent to the storage node after the commit.
 
     A repeated request keeps the same delete id, and makes the node try again if it has reported a failure. Raises
-    NotFound for an unknown or deleted gid, and FailedPrecondition if the gid is being submitted or is UNKNOWN.
+    NotFound for an unknown or deleted gid, and FailedPrecondition if the gid is being submitted or is UNKNOWN, or if
+    it is unclear which storage node has it.
     """
 
     def run(tx: Tx) -> None:
@@ -40,6 +41,7 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
             # There was no intent to lock, so another transaction may have added one while this one waited for the row.
             intent = transitions.lock_intent(namespace_id, gid)
         if intent is None:  # The row was inserted directly into the database, so `adopt` creates its intent now.
+            _require_known_holder(task)
             intent = transitions.adopt(tx, task)
         if intent.state in NOT_CERTAIN:  # Orbit does not know yet whether the download's submission succeeded.
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"
@@ -68,6 +70,16 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
 
     run_transaction(run, on_unknown=lambda: run_transaction(retry_unless_committed))
     crash_points.point("lifecycle.delete.requested")
+
+
+def _require_known_holder(task: LifecycleTask) -> None:
+    """Raises FailedPrecondition if any of several storage nodes may have the files of an imported download.
+
+    A node without the files would confirm the deletion, and they would stay on another.
+    """
+    if task.storage_node_id is None and StorageNode.objects.filter(namespace_id=task.namespace_id).count() > 1:
+        reason = "no storage node has reported it yet"
+        raise FailedPrecondition.about("gid", reason, f"the imported download cannot be deleted: {reason}")
 
 
 def retry_as_operator(operator: Operator, namespace_id: str, gid: int, *, operation_id: str, reason: str) -> None:

@@ -7,10 +7,10 @@ from lifecycle_app.domain import delivery, storage_nodes
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.models import LifecycleTask, StorageNode
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
-from tasks_app.errors import PermissionDenied, Unauthenticated
+from tasks_app.errors import FailedPrecondition, PermissionDenied, Unauthenticated
 from tasks_app.instants import process_now_us
 from tasks_app.models import Credential, Node
-from tests.lifecycle_app.site import Site, alive, confirm, make_site, new_id, progress
+from tests.lifecycle_app.site import Site, alive, make_site, new_id, progress
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, revoke
 
@@ -75,15 +75,17 @@ class TestChoosingTheNode:
         assert site.commands(idle) == []
         assert [(c.action, c.operation_id) for c in site.commands(holder)] == [(CommandAction.DELETE, delete_id)]
 
-    def test_an_imported_row_without_a_node_is_deleted_by_the_least_loaded_one(self, site: Site):
-        busy, idle = site.connect("busy"), site.connect("idle")
+    def test_an_imported_row_without_a_node_is_not_deleted_until_one_of_several_reports_it(self, site: Site):
+        holder, other = site.connect("holder"), site.connect("other")
         site.old_row(1)
-        site.old_row(2, storage_node_id=busy.storage_node_id, status="DOWNLOADING", progress=0)
+        with pytest.raises(FailedPrecondition, match="no storage node has reported"):
+            site.delete(1)
+
+        site.report(holder, progress(1, None, 4))
         delete_id = site.delete(1)
-        assert site.commands(busy) == []
-        assert [(c.action, c.operation_id) for c in site.commands(idle)] == [(CommandAction.DELETE, delete_id)]
-        site.report(idle, confirm(1, delete_id))
-        assert site.state(1) == "DELETED"
+
+        assert site.commands(other) == []
+        assert [(c.action, c.operation_id) for c in site.commands(holder)] == [(CommandAction.DELETE, delete_id)]
 
     def test_a_row_that_is_deleted_before_it_was_sent_gets_a_node_and_is_only_deleted(self, site: Site):
         site.submitted(1)

@@ -261,7 +261,7 @@ class App:
         key = new_direct_key() if key is None else key
         client, seconds = self.client, self.config.submit_seconds
         look_up_queue(client, task.queue, seconds=seconds)  # Caches the queue's ID, which the submission needs.
-        return TaskHandle(self, client.submit_task_until_known(key, task, deadline=seconds))
+        return TaskHandle(self, client.submit_task_until_known(key, task, deadline=seconds), key)
 
     @property
     def queue_names(self) -> list[str]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Accepted, Task
@@ -69,9 +70,11 @@ class TaskHandle(Controls, Generic[R]):
     # Converts the stored result to the types in the task's return annotation. The task or flow sets this after it has
     # submitted the call, and so does `App.get_result`.
     _restore: Callable[[Any], Any] | None = None
+    _key: str | None = None  # the call's idempotency key, which tells it from other calls that share its task
 
-    def __init__(self, app: App, accepted: Accepted) -> None:
+    def __init__(self, app: App, accepted: Accepted, key: str | None = None) -> None:
         self._app = app
+        self._key = key
         self.accepted = accepted
 
     def __repr__(self) -> str:
@@ -159,7 +162,7 @@ class TaskHandle(Controls, Generic[R]):
 
     def _control(self) -> Control:
         """Return the object through which the methods of `Controls` reach the task."""
-        return DirectControl(self._client, self.task_id)
+        return DirectControl(self._client, self.task_id, None if self._key is None else reference_of(self._key))
 
 
 class FoundHandle(TaskHandle[Any]):

@@ -115,7 +115,7 @@ def _submit(app: App, key: str | None, definition: Definition | None, task: Subm
         earlier = find_earlier_call(app.client, key, task, definition, deadline=app.config.submit_seconds)
         if earlier is None:
             raise
-        return TaskHandle(app, earlier)
+        return TaskHandle(app, earlier, key)
 
 
 def send_many(
@@ -136,7 +136,7 @@ def send_many(
     items = [BatchItem(key or new_direct_key(), task) for key, task in submissions]
     # This sends batches, and calls `submit_one` for each item that its batch did not accept.
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
-    return [TaskHandle(app, accepted) for accepted in receipts]
+    return [TaskHandle(app, accepted, item.key) for item, accepted in zip(items, receipts, strict=True)]
 
 
 def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:

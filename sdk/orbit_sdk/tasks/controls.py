@@ -88,7 +88,9 @@ class Controls:
         FailedPrecondition if the whole job has finished in another state, unless `children` is True. With
         `children=False`, the descendants continue, except the parts of a chain, group or chord.
         """
-        check_cancel(reason, children)
+        if not isinstance(children, bool | None):
+            raise InvalidRequest("children", "must be True or False")
+        check_reason(reason)
         return self._control().cancel(reason, children=children)
 
     def signal(self, name: str, payload: Any = None) -> None:
@@ -183,13 +185,6 @@ def signal_key(task_id: str, name: str) -> str:
 def already_signaled(name: str) -> AlreadyExists:
     message = f"the signal {name!r} was already sent to this task with another payload"
     return AlreadyExists(code="ALREADY_EXISTS", status=409, message=message)
-
-
-def check_cancel(reason: object, children: object) -> None:
-    """Raise InvalidRequest unless `cancel()` can have these arguments."""
-    if not isinstance(children, bool | None):
-        raise InvalidRequest("children", "must be True or False")
-    check_reason(reason)
 
 
 def check_reason(reason: object) -> None:

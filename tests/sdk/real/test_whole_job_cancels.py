@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.db import transaction
 
-from orbit_sdk import App, Debounce, OrbitClient, SubmitTask, Worker, errors
+from orbit_sdk import App, Config, Debounce, OrbitClient, SubmitTask, Worker, errors
 from orbit_sdk.cli.root import run
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.relay import Relay
@@ -145,3 +145,32 @@ def test_the_command_cancels_descendants(orbit, start, monkeypatch, flags: list[
     assert run(["task", "cancel", result.id, *flags]) == (0 if state == "CANCELED" else 1)
 
     assert orbit.get_task(child).state == state
+
+
+@pytest.mark.parametrize("kind", ["app", "app batch", "django", "django batch"])
+def test_a_joined_call_without_the_outbox_cancels_only_itself(kind: str, settings: Any) -> None:
+    orbit = InMemoryOrbit(queues=["default"])
+    settings.TASKS = {"default": {"BACKEND": BACKEND, "QUEUES": [], "OPTIONS": {"CLIENT": orbit}}}
+    if kind.startswith("app"):
+        task = App(client=orbit).task(name="reindex", unique=True)(lambda number: None)
+        first, joined = task.enqueue_many([((1,), {})] * 2) if "batch" in kind else (task.delay(1), task.delay(1))
+    else:
+        task = fresh_tasks().add.using(unique=True)
+        first, joined = task.enqueue_many([((1,), {})] * 2) if "batch" in kind else (task.enqueue(1), task.enqueue(1))
+        joined.refresh()
+
+    assert joined.cancel().state == "READY"
+    assert first.cancel().state == "CANCELED"
+
+
+def test_a_rollback_undoes_the_cancel_of_an_app_task_with_the_outbox(orbit: OrbitClient, queue: str, add: Any) -> None:
+    app = App(Config(outbox=True, default_queue=queue), client=orbit)
+    handle = app.task(name="ship")(lambda: None).delay()
+    Relay(orbit).run_once()
+
+    with transaction.atomic():
+        handle.cancel()
+        transaction.set_rollback(True)
+    Relay(orbit).run_once()
+
+    assert handle.state == "READY"

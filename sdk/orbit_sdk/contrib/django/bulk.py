@@ -135,6 +135,8 @@ class _ManyCalls:
             building.set_tags(result, item.task.tags)
             update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
             result.metadata.update(task_id=accepted.task_id)
+            if accepted.deduplicated and item.task.unique_key is not None:
+                result.metadata.update(call=reference_of(item.key))
         return self._results
 
     def _prepare(

@@ -22,6 +22,7 @@ from orbit_sdk.contrib.django.defining.task import as_invalid_task
 from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
@@ -110,6 +111,8 @@ def _submit_directly(
             raise
         accepted = earlier
     update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
+    if accepted.deduplicated and submission.unique_key is not None:
+        result.metadata.update(call=reference_of(key))
     if accepted.task is not None:
         building.read_state(result, accepted.task)  # It copies the task's state into the result.
 

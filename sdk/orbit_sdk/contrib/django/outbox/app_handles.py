@@ -8,7 +8,6 @@ and then asks Orbit, as its base class does. It must also work after a relay has
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
@@ -19,7 +18,6 @@ from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.app.sending import LegacyForm, Submission
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -29,12 +27,12 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.old_refusals import is_pending
 from orbit_sdk.encoding.wire import check_key
-from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, NotFound, OrbitError, OutcomeUnknown, Unavailable
-from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.errors import ApiError, InvalidRequest, NotFound, OrbitError
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.batches import prefix_call_index
-from orbit_sdk.tasks.controls import Control, DirectControl, check_cancel
+from orbit_sdk.tasks.controls import Control
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.repeated_calls import Definition
@@ -166,16 +164,6 @@ class OutboxHandle(TaskHandle[Any]):
             raise
         with outbox.reporting_whole_timeout(timeout):
             return super().get(seconds_left)
-
-    def cancel(self, reason: str | None = None, *, children: bool | None = None) -> Task | None:
-        """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""
-        check_cancel(reason, children)
-        entry = outbox.find(self.reference)
-        if entry is not None and entry.task_id:
-            # If this direct request fails, the base class stores the cancel for a relay, through `_control`.
-            with suppress(OutcomeUnknown, Unavailable, ConfigError), without_retries():
-                return DirectControl(self._client, entry.task_id, self.reference).cancel(reason, children=children)
-        return super().cancel(reason, children=children)
 
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
         """Return the Orbit task ID and the remainder of `timeout`, once the task has been sent.

@@ -58,6 +58,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
 
     `metadata["refusal"]` is also set while the relay retries, for example after QUEUE_FULL.
     `metadata["cancel_requested"]` is true if you canceled the task in the outbox, and no relay has processed that yet.
+    Without the outbox, `metadata["call"]` identifies a call that has joined an existing task.
     `errors` has one entry for each failed attempt, with `exception_class_path` and `traceback`.
     """
 
@@ -139,7 +140,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
             # This raises TaskResultDoesNotExist, unless the result only lacks its tags, as after a direct submission.
             backend.get_unrefreshed_result(self.id)
         if not backend.uses_outbox:
-            return DirectControl(backend.client, self.metadata.get("task_id") or self.id)
+            return DirectControl(backend.client, self.metadata.get("task_id") or self.id, self.metadata.get("call"))
         from orbit_sdk.contrib.django.outbox.controls import OutboxControl  # its models need the app registry
 
         return OutboxControl(self.id, lambda: backend.client, destination_of(backend.alias))
@@ -154,7 +155,10 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         return cast(ResultBackend, self.task.get_backend())
 
     def _update_from(self, fresh: TaskResult) -> None:
+        call = self.metadata.get("call")
         update_result(self, **{member.name: getattr(fresh, member.name) for member in fields(fresh)})
+        if call is not None:  # A fresh result is that of the task, which does not know who is asking.
+            self.metadata["call"] = call
 
 
 class ResultFields(TypedDict, total=False):

@@ -2,7 +2,6 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
-from unittest.mock import Mock
 
 import pytest
 from django.db import transaction
@@ -10,7 +9,6 @@ from django.db import transaction
 from orbit_sdk import App, Config, ConfigError, InvalidArgument, InvalidRequest, NotFound, TaskState, chain
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 
 pytestmark = pytest.mark.django_db
@@ -60,16 +58,14 @@ def test_a_flow_is_found(orbit, app, task):
     assert app.get_result(result_id).get(0) == [1, 1]
 
 
-@pytest.mark.parametrize("old_task", ["unsent", "sent", "unreachable"])
-def test_a_unique_call_after_a_cancel_runs(orbit, monkeypatch, old_task):
+@pytest.mark.parametrize("old_task", ["unsent", "sent"])
+def test_a_unique_call_after_a_cancel_runs(orbit, old_task):
     app = App(Config(outbox=True))
     task = app.task(name="pair", unique=True)(pair)
     old = task.delay(1)
     if old_task != "unsent":
         Relay(orbit).run_once()
-    with transaction.atomic(), monkeypatch.context() as patch:
-        if old_task == "unreachable":
-            patch.setattr(DirectControl, "cancel", Mock(side_effect=ConfigError("no node is running")))
+    with transaction.atomic():
         old.cancel()
         new = task.delay(1)
 

@@ -21,7 +21,7 @@ def task_row(**columns: Any) -> Any:
         "state": TaskState.RESERVED, "priority": 0, "attempts": 0, "available_at": NOW_US, "lease_until": NOW_US,
         "deadline_at": None, "attempt_timeout_ms": None, "attempt_timeout_at": None, "parent_task_id": None,
         "fairness_key": None, "started_at": None, "origin": None, "is_sensitive": None, "retry_mode": None,
-        "tags": None, "sequence_key": None,
+        "tags": None, "sequence_key": None, "first_task_id": None,
     }  # fmt: skip
     usual["has_exclusive_key"] = "resource_key" in columns or "unique_key" in columns
     return SimpleNamespace(**usual | columns)

@@ -29,7 +29,7 @@ def test_the_next_task_and_the_retry_wait_until_the_code_has_stopped(tmp_path, k
         project.manage("migrate")
         project.start("only", "orbit", "--concurrency", "12").wait_until_ready()
         # On SQLite, a transaction that hangs would block the whole project.
-        names = [*RETURNING, "canceled", "process", *([] if url.startswith("sqlite") else ["atomic"])]
+        names = [*RETURNING, "canceled", "process", "async_thread", *([] if url.startswith("sqlite") else ["atomic"])]
 
         outcomes = project.web()(f"sys.modules['jobs.tasks'].run({names}, {key!r})")
 
@@ -37,6 +37,7 @@ def test_the_next_task_and_the_retry_wait_until_the_code_has_stopped(tmp_path, k
     assert orders == {name: ["start", "end", "next"] for name in names} | {"process": ["start", "next"]}
     assert {name: outcomes[name] for name in RETURNING} == {name: [True, "SUCCEEDED"] for name in RETURNING}
     assert outcomes["process"] == [False, "EXPIRED"]
+    assert outcomes["async_thread"] == [True, "FAILED"]
     if "atomic" in names:
         assert outcomes["atomic"] == [True, "SUCCEEDED"]
     assert not (tmp_path / "on_failure was called").exists()

@@ -222,3 +222,23 @@ def test_that_restart_waits_for_a_task_that_its_drain_would_interrupt(node: Fake
     assert node.report_of(long).outcome == "SUCCEEDED"
     with pytest.raises(WorkerStuck):
         worker.join(15)
+
+
+@pytest.mark.parametrize("key", KEYS)
+def test_a_cancelled_coroutine_keeps_its_key_until_its_thread_has_returned(
+    node: FakeNode, worker: Worker, release: threading.Event, key: dict[str, Any]
+) -> None:
+    @worker.handler("h")
+    async def handle(ctx: Context, payload: Any) -> None:
+        await asyncio.to_thread(release.wait, 120)
+
+    attempt = node.submit("h", **key)
+    with worker:
+        node.wait(lambda: attempt in node.attempts_in(wire.Renew))
+        node.cancel(attempt, wire.CancelReason.ATTEMPT_TIMEOUT)
+        renewals = node.attempts_in(wire.Renew).count(attempt)
+        node.wait(lambda: node.attempts_in(wire.Renew).count(attempt) > renewals + 1 or node.of_kind(wire.Finish))
+        was_reported_early = bool(node.of_kind(wire.Finish))
+        release.set()
+
+        assert (was_reported_early, node.report_of(attempt).outcome) == (False, "CANCELED")

@@ -21,6 +21,7 @@ from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
 from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unknown
 from orbit_sdk.worker.running.frames import release_locals
+from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
 from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
 # An outcome is announced as a function that builds its report, because the worker rarely needs the report that early.
@@ -78,7 +79,8 @@ async def execute_coroutine(
         try:
             payload = handler.checked_payload(context.task.payload)
             with keyed_enqueues(context, when=handler.steps):
-                result = await context._await_handler(handler.function(context, payload))
+                async with awaiting_thread_calls(context):
+                    result = await context._await_handler(handler.function(context, payload))
             report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and context.cancelled:

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from orbit_sdk.worker.databases.django_connections import ResettingExecutor
 from orbit_sdk.worker.reporting.observers import errors_printed
+from orbit_sdk.worker.running.thread_calls import TrackingExecutor
 
 _Job = Callable[[], None] | None  # None ends the thread that gets it.
 
@@ -107,7 +107,7 @@ class CoroutineLoop:
         """Run `coroutine`, which must not raise, under `key`. Raises RuntimeError if the loop cannot start."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
-            loop.set_default_executor(ResettingExecutor())  # It resets Django's connections around each call.
+            loop.set_default_executor(TrackingExecutor())  # It resets Django's connections around each call.
             threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True).start()
             self._loop = loop
         self._waiting[key] = coroutine

@@ -26,11 +26,11 @@ from importlib import import_module
 from typing import Any, TypeVar
 
 from orbit_sdk.internals.asgiref import is_called_from_a_loop, using_loop
-from orbit_sdk.worker.databases.django_connections import ResettingExecutor
 from orbit_sdk.worker.handling.context import OfferedTask
 from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
+from orbit_sdk.worker.running.thread_calls import TrackingExecutor
 
 T = TypeVar("T")
 Call = Callable[[], Coroutine[Any, Any, T]]
@@ -165,7 +165,7 @@ class _LastingLoop:
     def _start(self) -> asyncio.AbstractEventLoop:
         # On Windows, a loop with a selector cannot start subprocesses.
         loop = asyncio.new_event_loop() if sys.platform == "win32" else asyncio.SelectorEventLoop(_Selector())
-        loop.set_default_executor(ResettingExecutor(_THREADS_MAX))
+        loop.set_default_executor(TrackingExecutor(_THREADS_MAX))
         loop.set_task_factory(self._create_task)
         thread = threading.Thread(target=_run_forever, args=(loop,), name="orbit-loop", daemon=True)
         thread.start()

@@ -39,6 +39,11 @@ async def awaited(name):
     note(name, "end")
 
 
+@task
+async def in_thread(name):
+    await asyncio.to_thread(work, name)
+
+
 @task(atomic=True)
 def atomic(name):
     work(name)
@@ -63,13 +68,15 @@ CASES = {
     "canceled": blocking.using(**RETRY),
     "async_expires": awaited.using(expires_in=8, **RETRY),
     "async_timeout": awaited.using(timeout=1, **RETRY),
+    "async_thread": in_thread.using(timeout=1, retry=RetryPolicy.safe(1)),
     "atomic": atomic.using(expires_in=8, **RETRY),
     "process": forked.using(expires_in=8, **RETRY),
 }
 
 
 def run(names, key):
-    heads = {name: CASES[name].using(**{key: name}).enqueue(name) for name in names}
+    options = {"sequence_on_failure": "continue"} if key == "sequence_key" else {}
+    heads = {name: CASES[name].using(**{key: name}, **options).enqueue(name) for name in names}
     while not all(Path(f"{name}.order").exists() for name in names):
         time.sleep(0.05)
     followers = {name: follow.using(**{key: name}).enqueue(name) for name in names}

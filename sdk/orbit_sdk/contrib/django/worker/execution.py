@@ -69,6 +69,7 @@ from orbit_sdk.worker.handling.handlers import EnterMiddleware, Handlers
 from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, report_of_exception, truncated_traceback
 from orbit_sdk.worker.running.execution import will_raise, will_return
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
+from orbit_sdk.worker.running.thread_calls import awaiting_thread_calls
 
 _log = logging.getLogger("orbit_sdk.tasks")
 # Two values of `ctx.cancel_reason`, which says why the attempt was asked to stop, and is None otherwise.
@@ -296,7 +297,8 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
     async def call() -> object:
         may_time_out = has_timeout or state.has_steps
         running = _until_timeout(function(), ctx) if may_time_out else function()
-        return await state.await_handler(running)  # This also awaits the steps that the task has started.
+        async with awaiting_thread_calls(ctx):
+            return await state.await_handler(running)  # This also awaits the steps that the task has started.
 
     return lasting_loop.run_with_django(call, ctx.task)
 

@@ -1,0 +1,47 @@
+"""Keeps a cancelled coroutine's attempt from ending while its calls of `asyncio.to_thread` still run.
+
+Cancelling a coroutine does not stop such a call. If the attempt ended, the next task with its key would run beside it.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, ParamSpec, TypeVar
+
+from orbit_sdk.worker.databases.django_connections import ResettingExecutor
+from orbit_sdk.worker.handling.context import Context
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_running_calls: ContextVar[set[Future[Any]] | None] = ContextVar("orbit_thread_calls", default=None)
+
+
+@asynccontextmanager
+async def awaiting_thread_calls(context: Context) -> AsyncIterator[None]:
+    """If the attempt excludes other tasks and is cancelled, end the block only after its calls in threads."""
+    excludes_others = context.task.exclusive or context.task.sequence_key is not None
+    calls: set[Future[Any]] = set()
+    reset_token = _running_calls.set(calls if excludes_others else None)
+    try:
+        yield
+    finally:
+        _running_calls.reset(reset_token)
+        while context.cancelled and (unfinished := calls.copy()):
+            # A lost lease cancels the coroutine once more. The calls' own errors have no one left to receive them.
+            with suppress(asyncio.CancelledError):
+                await asyncio.gather(*map(asyncio.wrap_future, unfinished), return_exceptions=True)
+
+
+class TrackingExecutor(ResettingExecutor):
+    """The default executor of the event loops in which attempts run. It notes which attempt makes each call."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future = super().submit(function, *args, **kwargs)
+        calls = _running_calls.get()
+        if calls is not None:
+            calls.add(future)
+            future.add_done_callback(calls.discard)
+        return future

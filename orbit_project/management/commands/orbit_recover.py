@@ -221,7 +221,7 @@ def _entries(name: str, exported: Iterable[ExportedEntry]) -> Iterator[Entry]:
 
 
 def _read_file(path: Path) -> Iterator[ExportedEntry]:
-    with path.open(encoding="utf-8") as file:
+    with path.open(encoding="utf-8-sig") as file:
         yield from read_export(file)
 
 

@@ -4,8 +4,8 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TextIO
 
-_FIRST_LINE = '{"format": "orbit outbox 1"}\n'
-_LAST_LINE = '{"complete": true}\n'
+_FIRST_LINE = '{"format": "orbit outbox 1"}'
+_LAST_LINE = '{"complete": true}'
 
 
 class ExportedEntry(NamedTuple):
@@ -19,21 +19,27 @@ class ExportedEntry(NamedTuple):
 
 
 def write_export(file: TextIO, entries: Iterable[ExportedEntry]) -> None:
-    file.write(_FIRST_LINE)
+    file.write(_FIRST_LINE + "\n")
     file.writelines(json.dumps(entry._asdict()) + "\n" for entry in entries)
-    file.write(_LAST_LINE)
+    file.write(_LAST_LINE + "\n")
 
 
 def read_export(file: TextIO) -> Iterator[ExportedEntry]:
     """Yield the entries. An invalid or incomplete file raises ValueError, at the latest after the last entry."""
-    if file.readline() != _FIRST_LINE:
+    if file.readline().strip() != _FIRST_LINE:
         raise ValueError("the file was not written by `manage.py orbit_recover --export`")
-    for number, line in enumerate(file, start=2):
-        if line == _LAST_LINE and not file.read(1):
-            return
-        match members := json.loads(line):
-            case {"key": str(key), "request": str(request), "task_id": str(task_id), "enqueued_at": str(enqueued_at)}:
-                yield ExportedEntry(key, request, task_id, enqueued_at, members.get("from_acceptance") is True)
-            case _:
-                raise ValueError(f"line {number} is not an outbox entry")
-    raise ValueError("the file is incomplete")
+    lines = ((number, line.strip()) for number, line in enumerate(file, start=2) if line.strip())
+    # The last line is never parsed as an entry, because it may have been cut.
+    number, line = next(lines, (0, ""))
+    for following in lines:
+        yield _entry_of(number, line)
+        number, line = following
+    if line != _LAST_LINE:
+        raise ValueError("the file is incomplete")
+
+
+def _entry_of(number: int, line: str) -> ExportedEntry:
+    match members := json.loads(line):
+        case {"key": str(key), "request": str(request), "task_id": str(task_id), "enqueued_at": str(enqueued_at)}:
+            return ExportedEntry(key, request, task_id, enqueued_at, members.get("from_acceptance") is True)
+    raise ValueError(f"line {number} is not an outbox entry")

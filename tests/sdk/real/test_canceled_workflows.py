@@ -212,3 +212,16 @@ def test_only_a_cancel_refuses_a_child(reason: str, outcome: str) -> None:
     run = run_handler(lambda ctx, payload: ctx.publish("do").task_id, None, cancel_reason=reason)
 
     assert run.outcome == outcome
+
+
+def test_a_loop_that_ignores_errors_ships_nothing_without_a_lease() -> None:
+    shipped = []
+
+    def workflow(ctx: Context, payload: Any) -> None:
+        for parcel in range(3):
+            with suppress(Exception):
+                ctx.step(f"ship {parcel}", shipped.append, parcel)
+
+    run = run_handler(workflow, None, cancel_reason="LEASE_LOST")
+
+    assert (shipped, run.outcome) == ([], "CANCELED")

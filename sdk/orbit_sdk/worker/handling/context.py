@@ -161,6 +161,7 @@ class Context:
         """Ask the handler to stop. The first reason is kept, unless the lease is lost later."""
         with self._lock:
             self._cancellation.is_requested |= reason == REQUESTED
+            self._cancellation.has_lost_lease |= reason == "LEASE_LOST"
             if self._cancel_reason is None or reason == "LEASE_LOST":
                 self._cancel_reason = reason
             if self._cancelled is not None:

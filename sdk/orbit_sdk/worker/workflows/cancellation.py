@@ -21,6 +21,7 @@ from typing import Any, Final
 from orbit_sdk.worker.outcomes import Cancelled
 
 REQUESTED: Final = "REQUESTED"
+LEASE_LOST: Final = "LEASE_LOST"
 
 # Both hold a `Cancellation`, not a flag, because a thread of a pool keeps its context from one attempt to the next.
 _undoing: ContextVar[Cancellation | None] = ContextVar("orbit_undoing", default=None)
@@ -32,6 +33,7 @@ class Cancellation:
 
     def __init__(self) -> None:
         self.is_requested = False
+        self.has_lost_lease = False
         self.has_refused = False
         self.has_undone = False
 
@@ -47,7 +49,7 @@ class Cancellation:
     def raise_if_ignored(self) -> None:
         """Raise Cancelled for a task that returns after work was refused. Its result would claim that work."""
         if self.has_refused and not self.has_undone:
-            raise Cancelled(REQUESTED)
+            raise Cancelled(LEASE_LOST if self.has_lost_lease else REQUESTED)
 
     @contextmanager
     def in_event_loop(self) -> Iterator[None]:
@@ -76,6 +78,12 @@ class CancelCheck:
     @property
     def refuses(self) -> bool:
         return self.cancellation.is_requested and not self.is_undo
+
+    def require_lease(self) -> None:
+        """Raise Cancelled if a step could not be recorded. Another attempt would run it again."""
+        if self.cancellation.has_lost_lease:
+            self.cancellation.has_refused = True
+            raise Cancelled(LEASE_LOST)
 
     def before_new_work(self) -> None:
         """Raise Cancelled if the operation must not begin. Work that an earlier attempt has recorded is not new."""

@@ -192,6 +192,7 @@ class Steps:
     def admit(self, check: CancelCheck) -> None:
         """Raise Cancelled if a cancel forbids new work. A once step goes on, because stopping leaves it UNKNOWN."""
         if not self._is_inside_once_step():
+            check.require_lease()
             check.before_new_work()
 
     def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
@@ -310,7 +311,7 @@ class Steps:
                     result = yield from self._run_repeatable_step(name, call, store)
             except Cancelled as error:  # It is not recorded, because it is about this attempt only.
                 self._used_names.remove(name)
-                if check.refuses and self._calls[name] > _REFUSALS_MAX:
+                if (check.refuses or check.cancellation.has_lost_lease) and self._calls[name] > _REFUSALS_MAX:
                     # A loop tries the step until it succeeds. It does not catch a wait, which ends a canceled task.
                     raise self._waits.suspended(until=self._waits.woken_at) from error
                 raise

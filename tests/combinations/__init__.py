@@ -12,6 +12,7 @@ Start with the first two files.
     runbook.py       brings every task to an end after the last step
     world.py         the project, its relays and workers, and the server's periodic jobs
     project.py       the task functions
+    tenants.py       the tenants of the project
     workers.py       a worker that moves one message at a time
     history.py       what has happened to each call and task
     installation.py  runs the server in this process, with a controlled clock and small batches

@@ -1,14 +1,22 @@
 """What the project, its relays, its workers and the clock can do. An action without a target does nothing."""
 
-from django.db import transaction
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
 
+from django.db import transaction
+from django.utils import timezone
+
+from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.worker.outcomes import lost
 from tasks_app.domain.operators import bulk_runner
 from tasks_app.domain.upkeep.retention import Retention
 from tests.combinations import options
 from tests.combinations.installation import LEASE_SECONDS, PROJECT_DATABASE, RETENTION_DAYS
 from tests.combinations.options import HOUR, MINUTE
-from tests.combinations.project import SUCCEED, Script
+from tests.combinations.project import INTERRUPTED, SUCCEED, Script
+from tests.combinations.tenants import TENANTS, use_tenant
 
 ENDING_WEIGHTS = {SUCCEED: 5, "raise": 2, "fail": 3, "retry": 1, "doubt": 1}
 
@@ -29,8 +37,10 @@ def enqueue(world, dice):
             name = f"c{world.step_name}{letter}"
             if "key" in chosen:
                 chosen["key"] = name
-            world.log(f"{name} = {task.name}.using({options.describe(chosen)}).enqueue({subject})")
-            task.using(**chosen).enqueue(subject, call=name)
+            tenant = world.project.tenant_of(name)
+            world.log(f"{name} = {task.name}.using({options.describe(chosen)}).enqueue({subject}) {tenant or ''}")
+            with use_tenant(tenant):
+                task.using(**chosen).enqueue(subject, call=name)
             world.installation.advance(0.001)
 
 
@@ -41,10 +51,24 @@ def enqueue_and_relay(world, dice):
 
 def enqueue_again(world, dice):
     """Repeats a call that has an idempotency key."""
-    repeatable = [call for call in world.history.calls.values() if call.result.task.key and call.follows is None]
+    repeatable = [call for call in world.history.calls.values() if call.result.task.key and call.is_from_view]
     if call := dice.pick(repeatable):
         world.log(f"enqueue {call.name} again")
-        call.result.task.enqueue(*call.result.args, **call.result.kwargs)
+        with use_tenant(call.tenant):
+            call.result.task.enqueue(*call.result.args, **call.result.kwargs)
+
+
+def use_result_of_other_tenant(world, dice):
+    """A view gets the id of a task that is not its tenant's."""
+    if "tenants" not in world.rates or (call := dice.pick(world.history.calls.values())) is None:
+        return
+    stranger = dice.choice([tenant for tenant in TENANTS if tenant != call.tenant])
+    world.log(f"{stranger} reads and cancels {call.name}")
+    read = partial(world.backend.get_result, dice.choice([call.result.id, call.task_id or call.result.id]))
+    for use in (read, call.result.cancel):
+        with use_tenant(stranger), suppress(compat.TaskResultDoesNotExist):
+            use()
+            world.report("tasks_of_other_tenants_do_not_exist", f"{stranger} has found {call.name}")
 
 
 def relay(world, dice):
@@ -132,6 +156,25 @@ def lose_worker(world, dice):
         world.log(f"{attempt.worker.name} dies")
         world.workers.remove(attempt.worker)
         world.add_worker()
+
+
+def deploy(world, dice):
+    """A worker's drain ends while a task runs. A workflow has completed one more step by then, if it has any left."""
+    attempt = dice.pick(attempt for attempt in world.running() if not attempt.report and not attempt.is_busy)
+    attempt = attempt or start(world, dice)
+    if attempt is None:
+        return
+    script = Script(world.project, dice, INTERRUPTED)
+    world.call_function(attempt, script)
+    if attempt.report.outcome != "UNKNOWN" or attempt.context.cancel_reason:  # It has ended in another way.
+        world.finish(attempt)
+        return
+    world.log(f"a deploy interrupts {attempt.name}")
+    attempt.report = lost("DRAIN_EXPIRED", "the task was still running when its worker shut down")
+    attempt.task.may_work_until = timezone.now() + timedelta(seconds=LEASE_SECONDS)
+    if script.has_completed_step:
+        attempt.task.interrupted_after_progress = attempt.task.attempts
+    world.finish(attempt)
 
 
 def cut_off_or_reconnect_worker(world, dice):

@@ -9,9 +9,10 @@ from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.errors import ApiError
 from tasks_app.models import BulkOperation
 from tests.combinations import admin_site
-from tests.combinations.history import ENDED, NOT_STARTED, Cancel
+from tests.combinations.history import ENDED, Cancel
 from tests.combinations.installation import PROJECT_DATABASE
 from tests.combinations.operators import command, revision_of
+from tests.combinations.tenants import tenant_and_name, use_tenant
 
 _SITE_FILTERS = {"tag": "tag", "handler": "handler_name", "queue": "queue__queue_id__exact"}
 
@@ -19,12 +20,12 @@ _SITE_FILTERS = {"tag": "tag", "handler": "handler_name", "queue": "queue__queue
 
 
 def cancel_result(world, dice):
-    history, children = world.history, dice.chance(0.5)
+    history, scope = world.history, _choose_scope(dice)
     if (call := dice.pick(_active_calls(history))) is None:
         return
-    cancel = _of_call(history, f"{call.name}.cancel({children=})", call, "tree" if children else None)
-    with _requested(world, cancel), _transaction_or_not(dice):
-        call.result.cancel(children=children)
+    cancel = _of_call(history, f"{call.name}.cancel({scope=})", call, scope)
+    with _requested(world, cancel), _transaction_or_not(dice), use_tenant(call.tenant):
+        call.result.cancel(**_keywords(scope))
 
 
 def cancel_results_together(world, dice):
@@ -33,11 +34,14 @@ def cancel_results_together(world, dice):
     calls = [call for call in _active_calls(history) if dice.about(call.name).chance(0.8)]
     if not calls:
         return
-    parts = [_of_call(history, "", call, None) for call in calls]
+    parts = [_of_call(history, "", call, "tree") for call in calls]
     cancel = Cancel(
         f"cancel() of {', '.join(call.name for call in calls)}",
         {name for part in parts for name in part.targets},
         lambda task: any(part.may_cover(task) for part in parts),
+        covers_later_children=True,
+        is_direct=lambda task: any(part.is_direct(task) for part in parts),
+        may_withdraw=lambda call: call in calls,
     )
     with _requested(world, cancel), transaction.atomic(using=PROJECT_DATABASE):
         for call in calls:
@@ -47,9 +51,9 @@ def cancel_results_together(world, dice):
 def cancel_task(world, dice):
     """Uses the client."""
     if task := dice.pick(_with_unfinished_tree(world.history)):
-        scope = dice.choice([None, "children", "children"])
+        scope = _choose_scope(dice)
         with _requested(world, _of_task(world.history, f"cancel_task({task.name}, {scope=})", task, scope)):
-            world.client.cancel_task(task.task_id, revision_of(world, task), children=scope is not None)
+            world.client.cancel_task(task.task_id, revision_of(world, task), **_keywords(scope))
 
 
 def cancel_tree(world, dice):
@@ -60,7 +64,7 @@ def cancel_tree(world, dice):
 
 def cancel_task_by_command(world, dice):
     if task := dice.pick(_with_unfinished_tree(world.history)):
-        scope = dice.choice([None, "children", "tree"])
+        scope = _choose_scope(dice)
         cancel = _of_task(world.history, f"task cancel {task.name} ({scope=})", task, scope)
         with _requested(world, cancel):
             if not command(world, "task", "cancel", task.task_id, *_flag(scope)):
@@ -71,14 +75,15 @@ def cancel_task_on_site(world, dice):
     history = world.history
     if (task := dice.pick(_with_unfinished_tree(history))) is None:
         return
-    is_cancelable = task.state in NOT_STARTED or (task.state == "RUNNING" and not task.is_asked_to_stop)
-    action = "cancel" if is_cancelable else "cancel-children"
+    is_cancelable = task.state not in ENDED and not task.is_asked_to_stop
+    action = "cancel-unknown" if task.state == "UNKNOWN" else "cancel"
+    action = action if is_cancelable else "cancel-children"
     # The form asks about children only if it finds some.
     has_children = any(member.state not in (*ENDED, "UNKNOWN") for member in history.descendants(task))
-    scope = "tree" if not is_cancelable or (has_children and dice.chance(0.7)) else None
+    scope = None if is_cancelable and has_children and dice.chance(0.3) else "tree"
     cancel = _of_task(history, f"site: {action} {task.name} ({scope=})", task, scope)
     if not is_cancelable:
-        cancel.targets.discard(task.name)
+        cancel.targets &= {member.name for member in history.descendants(task)}
     with _requested(world, cancel):
         if not admin_site.act_on_task(world, task, action, children="cancel" if scope else "keep"):
             cancel.targets.clear()
@@ -91,36 +96,46 @@ def _active_calls(history):
 
 def _with_unfinished_tree(history):
     tasks = set(history.unfinished())
-    return tasks | {task.parent for task in tasks if task.parent and not task.parent.is_pruned}
+    earlier = {other for task in tasks for other in (task.parent, task.original) if other and not other.is_pruned}
+    return tasks | earlier
 
 
 def _of_call(history, name, call, scope):
-    if task := history.tasks.get(call.task_id):
-        return _of_task(history, name, task, scope)
+    """If the call has joined the task of another, its cancel withdraws only this call."""
 
     def may_cover(other):  # A relay may be joining the call to a unique task.
         shared = history.tasks.get(call.task_id)
         return other.call is call or other is shared or (scope and shared and other.call is shared.call)
 
-    return Cancel(name, {call.name}, may_cover)
+    task = history.task_named(call.name)
+    cancel = _of_task(history, name, task, scope) if task else Cancel(name, {call.name}, may_cover)
+    cancel.is_direct = lambda other: other.first.name == call.name
+    cancel.may_withdraw = lambda other: other is call
+    return cancel
 
 
 def _of_task(history, name, task, scope):
+    """A cancel reaches the task's replays too."""
+
+    def is_direct(other):
+        return other in history.with_replays(task)
+
     if scope is None:
-        return Cancel(name, {task.name}, lambda other: other is task, root=task)
-    members = [] if task.is_pruned else [task, *_below(history, task, scope)]
-    targets = {member.name for member in members}
-    return Cancel(
-        name, targets, lambda other: other.call is task.call, covers_later_children=scope == "tree", root=task
-    )
+        return Cancel(name, {member.name for member in history.with_replays(task)}, is_direct, is_direct=is_direct)
+    targets = {member.name for member in (task, *history.tree_below(task))}
+    return Cancel(name, targets, lambda other: other.call is task.call, covers_later_children=True, is_direct=is_direct)
 
 
-def _below(history, task, scope):
-    return history.tree_below(task) if scope == "tree" else history.descendants(task)
+def _choose_scope(dice):
+    return dice.choice([None, "tree", "tree"])
+
+
+def _keywords(scope):
+    return {} if scope else {"children": False}
 
 
 def _flag(scope):
-    return [f"--{scope}"] if scope else []
+    return [] if scope else ["--no-children"]
 
 
 # -- Many tasks
@@ -159,10 +174,13 @@ def _cancel_tag(world, tag, dice):
         _selected_names(history, "tag", tag, children=True),
         lambda task: tag in task.tags and (_is_earlier(task, earlier_calls) or task in replays),
         covers_later_children=True,
+        is_direct=lambda task: False,
+        may_withdraw=lambda call: call in earlier_calls and tag in call.tags,
         tag=tag,
     )
-    with _requested(world, cancel), _transaction_or_not(dice):
-        world.backend.cancel_all(tag=tag)
+    tenant, name = tenant_and_name(tag)
+    with _requested(world, cancel), _transaction_or_not(dice), use_tenant(tenant):
+        world.backend.cancel_all(tag=name)
 
 
 def _follows_cancel(history, call, tag):
@@ -184,7 +202,7 @@ def cancel_by_filter(world, dice):
     if (selection := _choose_filter(world, dice)) is None:
         return
     field, value = selection
-    scope = dice.choice([None, None, "children", "tree"])
+    scope = _choose_scope(dice)
     cancel = _of_filter(world, f"cancel_tasks({field}={value}, {scope=})", field, value, children=scope is not None)
     cancel.covers_later_children = scope == "tree"
     states = ["SCHEDULED"] if dice.chance(0.2) else None
@@ -194,7 +212,7 @@ def cancel_by_filter(world, dice):
         cancel.targets &= {task.name for task in world.history.tasks_in("SCHEDULED") if _matches(task, field, value)}
     with _requested(world, cancel):
         if states or dice.chance(0.7):
-            world.client.cancel_tasks(**{field: value}, states=states, **({scope: True} if scope else {}))
+            world.client.cancel_tasks(**{field: value}, states=states, **_keywords(scope))
         else:
             assert command(world, "task", "cancel-all", f"--{field}", value, "--yes", *_flag(scope))
 
@@ -235,6 +253,8 @@ def _of_filter(world, name, field, value, *, children):
         return task.call.number < cancel.calls_before_end and any(_matches(other, field, value) for other in family)
 
     cancel = Cancel(name, _selected_names(history, field, value, children=children), may_cover)
+    cancel.is_direct = lambda task: field != "tag" and _matches(task, field, value)
+    cancel.may_withdraw = lambda call: _matches(call, field, value)
     return cancel
 
 
@@ -246,7 +266,7 @@ def _selected_names(history, field, value, *, children):
     """The matching tasks and unsent calls. The manual lets a bulk cancel spare `on_failure` and `on_settled` tasks."""
     tasks = [task for task in history.unfinished() if _matches(task, field, value) and task.call.follows is None]
     if children:
-        tasks += [descendant for task in tasks if task.state != "UNKNOWN" for descendant in history.descendants(task)]
+        tasks += [descendant for task in tasks for descendant in history.descendants(task)]
     calls = [call for call in history.unsent() if _matches(call, field, value) and call.follows is None]
     return {item.name for item in (*tasks, *calls)}
 

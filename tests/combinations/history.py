@@ -1,6 +1,7 @@
 """Records what has happened to each call and task, under names that are the same in every run of a plan.
 
-`c7` is the call of step 7, and its task. `c7.1` is a child, `c7'` a replay, and `failed(c7)` an `on_failure` task.
+`c7` is the call of step 7, and its task. `c7.1` is a child, `c7'` a replay, `c7+` a call between its steps, and
+`failed(c7)` an `on_failure` task.
 """
 
 import json
@@ -17,6 +18,8 @@ from django.utils import timezone
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import reference_of
 from tasks_app.models import Task
+from tests.combinations.options import debounce_key_of_children
+from tests.combinations.tenants import stored_name
 
 ENDED = {"SUCCEEDED", "FAILED", "CANCELED", "EXPIRED"}
 NOT_STARTED = {"SCHEDULED", "READY", "RESERVED"}
@@ -32,6 +35,7 @@ class Call:
     name: str
     result: Any
     number: int
+    tenant: str | None
     follows: str | None = None  # for `on_failure` and `on_settled`, the id of the result that caused it
     state: str = "PENDING"
     error_code: str = ""
@@ -53,6 +57,14 @@ class Call:
         return self.result.tags
 
     @property
+    def sequence_key(self):
+        return stored_name(self.tenant, self.result.task.sequence_key)
+
+    @property
+    def is_from_view(self):
+        return self.follows is None and "+" not in self.name
+
+    @property
     def can_be_resent(self):
         return self.state == "REFUSED" and not self.error_code.startswith("CANCEL")
 
@@ -71,6 +83,7 @@ class SeenTask:
     tags: list[str]
     sequence_key: str | None
     unique_key: str | None
+    debounce_key: str | None
     resource_key: str | None
     deadline_at: datetime | None
     halts: bool
@@ -80,12 +93,29 @@ class SeenTask:
     is_asked_to_stop: bool = False
     is_dismissed: bool = False
     is_replayed: bool = False
-    is_superseded: bool = False
+    superseded_by: str | None = None
     is_erased: bool = False
     is_pruned: bool = False
     is_undone: bool = False
     waits_for_children: bool = False
     has_waited: bool = False  # It has been SCHEDULED.
+    was_unknown: bool = False
+    calls_before_unknown: float = math.inf  # while it is UNKNOWN: how many calls had been made when it became so
+    interrupted_after_progress: int | None = None  # the number of the attempt
+    may_work_until: datetime | None = None  # after a drain: a statement of the old process can run until then
+
+    @property
+    def is_superseded(self):
+        return self.superseded_by is not None
+
+    @property
+    def generation(self):
+        return self.name.count(".")
+
+    @property
+    def first(self):
+        """The task that this one repeats through replays, or itself."""
+        return self.original.first if self.original else self
 
     @property
     def has_failed_in_place(self):
@@ -108,7 +138,8 @@ class Cancel:
     targets: set[str]  # It must stop these.
     may_cover: Callable[[SeenTask], bool]  # It may stop these too, for example if they arrive while it runs.
     covers_later_children: bool = False
-    root: SeenTask | None = None  # If this task is UNKNOWN when the cancel arrives, the cancel is refused.
+    is_direct: Callable[[SeenTask], bool] = lambda task: True  # It ends this task even if other calls share it.
+    may_withdraw: Callable[[Call], bool] = lambda call: False  # for a call that has joined the task of another
     selects_states: bool = False  # A target can leave the selection before the cancel reaches it.
     unsent: set[str] = field(default_factory=set)  # targets that no relay had begun to send
     blockers: dict[str, list[tuple[SeenTask, int]]] = field(default_factory=dict)  # by target, with their attempts
@@ -125,11 +156,12 @@ class History:
         self.calls = {}  # by the id of the result
         self.tasks = {}  # by task id, in the order of acceptance
         self.cancels = []
+        self.fresh_starts = set()  # the ids of the replays that start over
         self._names = Counter()
 
-    def add_call(self, name, result, follows=None):
+    def add_call(self, name, result, tenant, follows=None):
         if result.id not in self.calls:
-            self.calls[result.id] = Call(self._unused(name), result, len(self.calls), follows)
+            self.calls[result.id] = Call(self._unused(name), result, len(self.calls), tenant, follows)
 
     def _unused(self, name):
         self._names[name] += 1
@@ -154,16 +186,35 @@ class History:
         return [task for task in self.tasks.values() if task.parent is parent and not task.is_pruned]
 
     def descendants(self, ancestor):
-        return [task for child in self.children_of(ancestor) for task in (child, *self.descendants(child))]
+        """The tasks that are kept, whether or not those between them and the ancestor are."""
+        return [task for task in self._reached_from(ancestor, with_replays=False) if not task.is_pruned]
 
     def tree_below(self, ancestor):
-        """The descendants and their replays."""
-        members = self.children_of(ancestor)
+        """The descendants and the replays."""
+        return [task for task in self._reached_from(ancestor, with_replays=True) if not task.is_pruned]
+
+    def _reached_from(self, ancestor, *, with_replays):
+        members = [ancestor]
         for member in members:  # The list grows.
-            members += [
-                task for task in self.tasks.values() if member in (task.parent, task.original) and not task.is_pruned
-            ]
-        return members
+            members += [task for task in self.tasks.values() if task.parent is member]
+            members += [task for task in self.tasks.values() if with_replays and task.original is member]
+        return members[1:]
+
+    def with_replays(self, task):
+        replay = next((other for other in self.tasks.values() if other.original is task), None)
+        return [task, *self.with_replays(replay)] if replay else [task]
+
+    def job_of(self, task):
+        """The task whose work this one continues through replays, or itself."""
+        return self.job_of(task.original) if task.original and task.task_id not in self.fresh_starts else task
+
+    def replaced_by(self, task):
+        """The debounced tasks whose work this one has taken over."""
+        replaced = [other for other in self.tasks.values() if other.superseded_by == task.task_id]
+        return [earlier for other in replaced if not other.attempts for earlier in (other, *self.replaced_by(other))]
+
+    def calls_joined_to(self, task):
+        return [call for call in self.calls.values() if call.task_id == task.task_id and call is not task.call]
 
     def ahead_of(self, task):
         """The earlier tasks of its sequence that have not given up their places."""
@@ -179,8 +230,7 @@ class History:
             changes += self._read_tasks()
         self._changed.clear()
         for cancel in self.cancels:
-            self._exempt_unknown_tasks(cancel)
-            self._exempt_children_of_pruned_tasks(cancel)
+            self._exempt_shared_tasks(cancel)
         return changes
 
     def _read_outbox(self):
@@ -209,7 +259,10 @@ class History:
             task.is_asked_to_stop = row.cancel_requested_at is not None
             task.is_dismissed = row.dismissed_at is not None
             task.is_replayed = row.replayed_as is not None
-            task.is_superseded = row.superseded_by is not None
+            task.superseded_by = row.superseded_by
+            is_unknown = row.state == "UNKNOWN"
+            task.was_unknown |= is_unknown
+            task.calls_before_unknown = min(task.calls_before_unknown, len(self.calls)) if is_unknown else math.inf
             task.is_erased = row.erased_at is not None
         for task_id in sorted(self.tasks.keys() - {row.task_id for row in rows}):
             if not self.tasks[task_id].is_pruned:
@@ -239,6 +292,7 @@ class History:
             tags=json.loads(row.tags or "[]"),
             sequence_key=row.sequence_key,
             unique_key=row.unique_key,
+            debounce_key=None if original or not row.is_debounced else self._debounce_key(call, parent),
             resource_key=row.resource and row.resource.resource_key,
             deadline_at=row.deadline_at,
             halts=not row.sequence_continues,
@@ -249,17 +303,18 @@ class History:
                 cancel.targets.add(name)
         return task
 
-    def _exempt_unknown_tasks(self, cancel):
-        """An UNKNOWN task cannot be canceled, and whoever reconciles it can run it again."""
-        unknown = self.tasks_in("UNKNOWN")
-        if cancel.root in unknown and not cancel.is_complete:
-            cancel.targets.clear()
-        cancel.targets -= {task.name for task in unknown}
+    def _debounce_key(self, call, parent):
+        """Orbit stores only a hash of the key. The children of one generation all have the same key."""
+        key = debounce_key_of_children(parent.generation + 1) if parent else call.result.task.debounce.key
+        return stored_name(call.tenant, key)
 
-    def _exempt_children_of_pruned_tasks(self, cancel):
-        """A cancel that is not delivered within the retention period cannot reach the children of a deleted task."""
+    def _exempt_shared_tasks(self, cancel):
+        """A cancel that reaches a task indirectly leaves it, with its tree, to the other calls that want it."""
         for task in self.tasks.values():
-            if not cancel.is_complete and task.parent and task.parent.is_pruned and task.parent.name in cancel.targets:
+            if task.name not in cancel.targets or cancel.is_direct(task):
+                continue
+            sharers = [*self.replaced_by(task), *self.calls_joined_to(task)]
+            if any(sharer.name not in cancel.targets for sharer in sharers):
                 cancel.targets -= {member.name for member in (task, *self.tree_below(task))}
 
 

@@ -32,6 +32,7 @@ from orbit_sdk.encoding.wire import Response
 from tasks_app.databases import transactions
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.domain.tasks.sweeps.selection import BatchSelector
+from tests.combinations import tenants
 from tests.support.fixtures import empty_tables
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -120,7 +121,7 @@ class OutboxRouter:
 
 
 @contextmanager
-def installed(*, batch_size, policy, has_node):
+def installed(*, batch_size, policy, has_node, has_tenants):
     """Yields an installation with one namespace and no tasks."""
     empty_tables("orbit_outbox")
     cache.clear()
@@ -129,7 +130,7 @@ def installed(*, batch_size, policy, has_node):
         enter = stack.enter_context
         credentials_file = Path(enter(tempfile.TemporaryDirectory())) / "credentials.json"
         enter(_project_connection())
-        enter(override_settings(**_settings(credentials_file)))
+        enter(override_settings(**_settings(credentials_file, has_tenants)))
         if has_node:
             enter(_reading_tables())
         enter(mock.patch.dict(DECLARED_TASKS, clear=True))
@@ -149,8 +150,10 @@ def installed(*, batch_size, policy, has_node):
         yield installation
 
 
-def _settings(credentials_file):
+def _settings(credentials_file, has_tenants):
     options = {"URL": URL, "CREDENTIALS_FILE": str(credentials_file)}
+    if has_tenants:
+        options |= tenants.BACKEND_OPTIONS
     periods = ("retain_succeeded_days", "retain_tasks_days", "retain_dead_letters_days")
     return {
         "TASKS": {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES": [], "OPTIONS": options}},

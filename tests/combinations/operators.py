@@ -50,9 +50,11 @@ def replay(world, dice):
 
 
 def replay_task(world, task, *, steps=True):
-    world.log(f"replay {task.name}")
+    world.log(f"replay {task.name}" if steps else f"start {task.name} over")
     with may_be_refused(world):
-        world.client.replay_task(f"replay-{len(world.trace)}", task.task_id, steps=steps)
+        replayed = world.client.replay_task(f"replay-{len(world.trace)}", task.task_id, steps=steps)
+        if not steps:
+            world.history.fresh_starts.add(replayed.task_id)
 
 
 def replay_many(world, dice):

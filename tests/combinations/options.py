@@ -1,5 +1,6 @@
 """Generates combinations of task options. Each option has few values, so that tasks often share a key."""
 
+from dataclasses import replace
 from datetime import timedelta
 
 from django.utils import timezone
@@ -58,8 +59,8 @@ LEFT_OUT = {
     "backend": "another backend has an outbox and a server of its own",
 }
 # What a task's code does, besides succeeding and failing.
-BEHAVIORS = ("children", "snoozes")
-FEATURES = (*OF_CALLS, *OF_DEFINITIONS, *BEHAVIORS)
+BEHAVIORS = ("children", "snoozes", "enqueues")
+FEATURES = (*OF_CALLS, *OF_DEFINITIONS, *BEHAVIORS, "tenants")
 
 # An option is dropped if one that it excludes was chosen before it, or if one that it needs is missing.
 EXCLUDES = {
@@ -73,7 +74,7 @@ NEEDS = {
     "retry_on": "retry",
     "reconcile_after": "reconcile",
 }
-NOT_FOR_CHILDREN = {"key", "unique", "debounce"}
+NOT_FOR_CHILDREN = {"key", "unique"}
 
 
 def of_definition(dice, rates):
@@ -92,15 +93,21 @@ def of_call(dice, rates, task):
 
 
 def of_child(dice, rates, task, depth):
-    """Like `of_call`. Each generation has its own sequences, or two parents could wait for each other's turn."""
+    """Like `of_call`. Each generation has its own keys, or two parents could wait for each other's turn."""
     options = {name: value for name, value in of_call(dice, rates, task).items() if name not in NOT_FOR_CHILDREN}
     if "sequence_key" in options:
         options["sequence_key"] += f"-{depth}"
+    if "debounce" in options:
+        options["debounce"] = replace(options["debounce"], key=debounce_key_of_children(depth))
     if "run_after" in options:  # Every attempt of the parent must submit the same child.
         options["run_after"] = START + timedelta(hours=1)
     if options.get("queue_name") == MISSING_QUEUE:
         del options["queue_name"]
     return options
+
+
+def debounce_key_of_children(depth):
+    return f"d-{depth}"
 
 
 def _draw(dice, rates, generators):

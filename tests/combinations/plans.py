@@ -21,6 +21,9 @@ FOCUS = dict.fromkeys(options.FEATURES, 0.15) | {
     "retry": 0.35,
     "queue_name": 0.35,
     "debounce": 0.3,
+    "resource_key": 0.25,
+    "timeout": 0.25,
+    "enqueues": 0.4,
 }
 # Every plan has these actions, with these weights.
 BASIC = {
@@ -46,8 +49,10 @@ OPTIONAL = {
     actions.call_function: 3,
     actions.lose_worker: 3,
     actions.cut_off_or_reconnect_worker: 4,
+    actions.deploy: 4,
     actions.answer_inquiry: 3,
-    actions.prune: 1,
+    actions.prune: 2,
+    actions.use_result_of_other_tenant: 2,
     cancels.cancel_result: 4,
     cancels.cancel_results_together: 2,
     cancels.cancel_task_by_command: 1,

@@ -3,14 +3,14 @@
 They use only the history: what was asked for, what the workers did, and the states that users can see.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from datetime import timedelta
 
 from django.utils import timezone
 
 from tasks_app.domain.upkeep import checks, row_checks
 from tests.combinations import options, project
-from tests.combinations.history import ENDED
+from tests.combinations.history import ENDED, Call
 
 # -- When an attempt starts
 
@@ -50,7 +50,7 @@ def a_sequence_keeps_its_order(world, attempt):
     if task.sequence_key is None or task.name != task.call.name:
         return
     for call in history.calls.values():
-        is_earlier = call.number < task.call.number and call.result.task.sequence_key == task.sequence_key
+        is_earlier = call.number < task.call.number and call.sequence_key == task.sequence_key
         if not is_earlier or call.refusals or any(call.name in cancel.targets for cancel in history.cancels):
             continue
         own = history.task_named(call.name)
@@ -60,43 +60,63 @@ def a_sequence_keeps_its_order(world, attempt):
             yield f"{task.name} passed {call.name} in the outbox"
 
 
-def a_sequence_does_not_overlap(world, attempt):
+def tasks_with_one_key_do_not_overlap(world, attempt):
     """This includes code that still runs after its time limit, unless its worker has been cut off."""
     task = attempt.task
     for other in world.running():
-        if other is attempt or other.was_cut_off:
+        if other is attempt:
             continue
-        if task.sequence_key is not None and other.task.sequence_key == task.sequence_key:
-            yield f"{task.name} started while the code of {other.name} was running"
-
-
-def limits_hold(world, attempt):
-    """Attempts that have a lease do not share a task, a resource key or a unique key, or exceed their queue's limit."""
-    task = attempt.task
-    others = [other.task for other in world.running() if other is not attempt and other.has_lease]
-    for other in others:
-        if other is task:
+        if other.task is task and other.has_lease:
             yield f"{task.name} has two leases"
-        elif task.resource_key is not None and other.resource_key == task.resource_key:
-            yield f"{task.name} and {other.name} share the resource key {task.resource_key}"
-        elif task.unique_key is not None and _unique_scope(other) == _unique_scope(task):
-            yield f"{task.name} and {other.name} share a unique key"
-    limit = options.QUEUES.get(task.queue, {}).get("max_running")
-    if limit is not None and sum(other.queue == task.queue for other in others) >= limit:
-        yield f"{task.name} exceeds max_running of the queue {task.queue}"
+        if not other.was_cut_off or other.has_lease:
+            for key in sorted(_keys_of(task) & _keys_of(other.task)):
+                yield f"{task.name} started while the code of {other.name} was running, although both have {key}"
 
 
-def _unique_scope(task):
-    return task.queue, task.handler, task.unique_key
+def _keys_of(task):
+    keys = {("sequence", task.sequence_key), ("resource", task.resource_key)}
+    keys |= {(f"unique in {task.queue} {task.handler}", task.unique_key), _debounce_scope(task)}
+    return {(kind, key) for kind, key in keys if key is not None}
+
+
+def _debounce_scope(task):
+    return f"debounce in {task.queue} {task.handler}", task.debounce_key
+
+
+def max_running_holds(world, attempt):
+    queue = attempt.task.queue
+    others = [other for other in world.running() if other is not attempt and other.has_lease]
+    limit = options.QUEUES.get(queue, {}).get("max_running")
+    if limit is not None and sum(other.task.queue == queue for other in others) >= limit:
+        yield f"{attempt.name} exceeds max_running of the queue {queue}"
+
+
+def the_latest_debounced_call_wins(world, attempt):
+    task = attempt.task
+    for later in world.history.tasks.values():
+        is_successor = _debounce_scope(later) == _debounce_scope(task) and later.task_id > task.task_id
+        if task.debounce_key is not None and is_successor and later.attempts:
+            yield f"{task.name} started after the later call {later.name}"
+
+
+def a_drained_task_gets_a_lease_to_end(world, attempt):
+    task = attempt.task
+    for other in world.history.tasks.values():
+        may_work = other.may_work_until is not None and timezone.now() < other.may_work_until
+        if may_work and (other is task or _keys_of(other) & _keys_of(task)):
+            yield f"{task.name} started while the work that {other.name} had left could still run"
 
 
 AT_EACH_START = (
     a_cancel_starts_nothing,
     a_canceled_task_does_not_start,
     a_sequence_keeps_its_order,
-    a_sequence_does_not_overlap,
-    limits_hold,
+    tasks_with_one_key_do_not_overlap,
+    max_running_holds,
+    the_latest_debounced_call_wins,
+    a_drained_task_gets_a_lease_to_end,
 )
+
 
 # -- After each step
 
@@ -107,13 +127,101 @@ def no_task_is_dropped(world):
     for task in history.tasks.values():
         if task.is_pruned and task.state not in ENDED:
             yield f"{task.name} was deleted while it was {task.state}"
-        is_replaced = task.is_superseded and task.call.result.task.debounce is not None
-        if task.state == "CANCELED" and not is_replaced and not task.is_undone:
-            if not any(cancel.may_cover(task) for cancel in history.cancels):
-                yield f"{task.name} was canceled, but no cancel covers it"
+        is_replaced = task.is_superseded and task.debounce_key is not None
+        if task.state == "CANCELED" and not is_replaced and not task.is_undone and not _may_be_covered(history, task):
+            yield f"{task.name} was canceled, but no cancel covers it"
 
 
-AFTER_EACH_STEP = (no_task_is_dropped,)
+def _may_be_covered(history, task):
+    """The last cancel of the calls that share a task ends it, with its tree."""
+    return any(cancel.may_cover(task) for cancel in history.cancels) or _has_withdrawn_sharer(history, task)
+
+
+def _has_withdrawn_sharer(history, task):
+    sharers = [*history.replaced_by(task), *history.calls_joined_to(task)]
+    parent = task.first.parent
+    is_withdrawn = any(_may_be_withdrawn(history, sharer) for sharer in sharers)
+    return is_withdrawn or (parent is not None and _has_withdrawn_sharer(history, parent))
+
+
+def _may_be_withdrawn(history, sharer):
+    if isinstance(sharer, Call):
+        return any(cancel.may_withdraw(sharer) for cancel in history.cancels)
+    return any(cancel.may_cover(sharer) for cancel in history.cancels)
+
+
+def a_shared_task_is_spared(world):
+    """A cancel that reaches a debounced or unique task only indirectly leaves it to the calls that still want it."""
+    history = world.history
+    for task in history.tasks.values():
+        is_canceled = task.is_asked_to_stop or (task.state == "CANCELED" and not task.is_superseded)
+        if not is_canceled or any(cancel.may_cover(task) and cancel.is_direct(task) for cancel in history.cancels):
+            continue
+        sharers = [*history.replaced_by(task), *history.calls_joined_to(task)]
+        for sharer in [task, *sharers] if sharers else []:
+            if not _may_be_withdrawn(history, sharer):
+                yield f"{task.name} was canceled, although {sharer.name} still wants it"
+
+
+def no_call_joins_an_unknown_task(world):
+    for task in world.history.tasks_in("UNKNOWN"):
+        for call in world.history.calls_joined_to(task):
+            if call.number >= task.calls_before_unknown:
+                yield f"{call.name} has joined {task.name}, which is UNKNOWN"
+
+
+def a_deploy_after_progress_uses_no_retry(world):
+    for task in world.history.tasks_in("FAILED"):
+        if task.interrupted_after_progress == task.attempts and not task.is_asked_to_stop and not task.was_unknown:
+            yield f"{task.name} has failed because of a deploy, although it had completed a step"
+
+
+def a_job_does_each_thing_once(world):
+    """Only a replay that starts over repeats a call between steps, or a child that has started."""
+    history = world.history
+    effects = defaultdict(set)
+    for note in world.project.notes:
+        task = history.tasks.get(note.task_id)
+        if note.event == "enqueued":
+            effects[history.job_of(task).name, f"{note.call}+"].add(note.value)
+        elif note.event == "ran" and task.first.parent:
+            effects[history.job_of(task.first.parent).name, note.call].add(task.first)
+    for (job, effect), occurrences in effects.items():
+        if len(occurrences) > 1:
+            yield f"{job} has caused {effect} {len(occurrences)} times"
+
+
+def a_gather_returns_its_own_results(world):
+    for note in world.project.notes:
+        if note.event == "gathered":
+            child, result = note.value
+            if isinstance(result, str) and result != child:
+                yield f"{note.call} got the result of {result} for {child}"
+
+
+def a_canceled_workflow_begins_no_step(world):
+    for note in world.project.notes:
+        if note.event == "began a step" and note.value:
+            yield f"{note.call} began a step after its cancel"
+
+
+def code_runs_with_its_tenant(world):
+    for note in world.project.notes:
+        if note.tenant != world.project.tenant_of(note.call):
+            yield f"{note.call} {note.event} with the tenant {note.tenant}"
+
+
+AFTER_EACH_STEP = (
+    no_task_is_dropped,
+    a_shared_task_is_spared,
+    no_call_joins_an_unknown_task,
+    a_deploy_after_progress_uses_no_retry,
+    a_job_does_each_thing_once,
+    a_gather_returns_its_own_results,
+    a_canceled_workflow_begins_no_step,
+    code_runs_with_its_tenant,
+)
+
 
 # -- After the runbook
 
@@ -154,10 +262,7 @@ def each_failure_has_one_call(world):
 
 def _result_id(task):
     """A replay reports the id of the call that it repeats. A child has no call, and reports its own id."""
-    first = task
-    while first.original:
-        first = first.original
-    return task.task_id if first.parent else task.call.result.id
+    return task.task_id if task.first.parent else task.call.result.id
 
 
 def the_database_is_consistent(world):

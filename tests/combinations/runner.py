@@ -29,7 +29,8 @@ class Run:
 
 def run(plan):
     random.seed(plan.seed)  # for the jitter of the relay
-    with installed(batch_size=plan.batch_size, policy=plan.policy, has_node=plan.has_node) as installation:
+    setup = {"policy": plan.policy, "has_node": plan.has_node, "has_tenants": "tenants" in plan.rates}
+    with installed(batch_size=plan.batch_size, **setup) as installation:
         world = World(installation, plan.dice("project"), plan.rates, plan.batch_size)
         with world.recording_calls():
             try:

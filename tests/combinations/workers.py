@@ -183,6 +183,8 @@ class Worker:
         elif answer["status"] == "INVALID":
             recorded.set_exception(Fail(answer["code"], answer["message"]))
         else:
+            if answer.get("cancel_requested"):
+                attempt.context._cancel("REQUESTED")
             recorded.set_result(None)
         return recorded
 
@@ -204,7 +206,8 @@ class Worker:
             return None
         task = asked["task"]
         inquiry = Inquiry(asked["inquiry_id"], asked["kind"], task, asked["fencing_token"], asked.get("attempt_id", ""))
-        answer = find_answer(inquiry, self._handler_of(task), wait_in_lasting_loop, with_traceback=False)
+        handler = self._handler_of(task)
+        answer = find_answer(inquiry, handler, wait_in_lasting_loop, with_traceback=False, publisher=self._publisher)
         subject = f'"task_id":"{task["task_id"]}","inquiry_id":"{inquiry.inquiry_id}"'
         self._ask(f'{{"type":"answer","seq":1,{subject}{answer.fields}}}')
         return task["task_id"], answer.finding

@@ -115,11 +115,12 @@ class World:
 
     def _on_enqueued(self, task_result, **_):
         function, name = task_result.task.func, task_result.kwargs["call"]
+        tenant = self.project.tenant_of(name)
         if function in (project.failed, project.settled):
             cause = task_result.kwargs.get("result_id", "")
-            self.history.add_call(f"{function.__name__}({name})", task_result, follows=cause)
+            self.history.add_call(f"{function.__name__}({name})", task_result, tenant, follows=cause)
         else:
-            self.history.add_call(name, task_result)
+            self.history.add_call(name, task_result, tenant)
 
     def _on_response(self, request, response):
         if response.status >= 500:
@@ -244,7 +245,12 @@ class World:
         self.check(rules.AT_EACH_START, attempt)
 
     def call_function(self, attempt, script):
+        def is_asked_to_stop():
+            self.observe()
+            return attempt.task.is_asked_to_stop
+
         self.observe()
+        script.is_asked_to_stop = is_asked_to_stop
         project.current.set(script)
         with _busy(attempt):
             attempt.worker.call_function(attempt)

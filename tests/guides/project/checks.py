@@ -491,7 +491,11 @@ def workflow_patterns(page):
         memory.run_pending()
         equal(memory.get_task(reminding.id).result, [1, "rejected"])
         contains([one.handler for one in memory.list_tasks(tag="order:1")], "shop.tasks.send_reminder")
-        equal(memory.get_task(memory.get_task(watching.id).result["continued_as"]).state, "SCHEDULED")
+        successor = memory.get_task(watching.id).result["continued_as"]
+        equal(memory.get_task(successor).state, "SCHEDULED")
+        watching.cancel()
+        memory.run_pending()
+        equal(memory.get_task(successor).state, "CANCELED")
 
 
 def handlers(page):

@@ -19,7 +19,6 @@ from django.db.models.expressions import RawSQL
 from lifecycle_app.limits import RETIRE_AFTER_SECONDS
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.records import older_servers
 from tasks_app.domain.tasks.unknown.inquiries.status import start_waiting_for_workers
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.models import Node, NodeState
@@ -79,8 +78,6 @@ def beat(
         if node is None:
             Node.objects.create(node_id=owner.node_id, **columns)
         else:
-            # If the row is an older release's, keep a copy under another name, as proof that such a server has run.
-            older_servers.remember(tx, node)
             rows.update(**columns)
         return True
 

@@ -12,7 +12,6 @@ from typing import Final
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.alerts.sending import next_alert_sql
 from tasks_app.domain.tasks.ordering.sequences import recheck_expected
-from tasks_app.domain.tasks.records import older_servers
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.runtime.periodic import Loop
 
@@ -92,7 +91,6 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
             "bulk operations",
             "SELECT MIN(COALESCE(run_at, step_at)) FROM orbit_bulk_operation WHERE run_at > 0 OR step_at > 0",
         ),
-        ("older servers", older_servers.any_active_sql(tx)),
         # An empty table means that the first observation is due now.
         ("observation", "SELECT COALESCE(MIN(due_at), 0) FROM orbit_observation"),
         ("alerts", next_alert_sql(tx)),

@@ -33,8 +33,6 @@ from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.domain.upkeep.retention import Retention
-from tasks_app.domain.upkeep.sequences import catch_up_with_older_servers
-from tasks_app.domain.upkeep.tag_rows import TagRowUpkeep
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
 from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
@@ -42,7 +40,7 @@ from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
 
 COUNTING_STOP_SECONDS = 1.0  # a shutdown waits no longer for the database to store the last counts
-FOLDING_STOP_SECONDS = 3.0  # the same for the last runs of the loops `folding` and `ranking`
+FOLDING_STOP_SECONDS = 3.0  # the same for the last run of the loop `ranking`
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -57,11 +55,9 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("webhooks", 1.0, Deliveries().step, load=load),
         Loop("erasure", 1.0, erase_due, load=load),
         Loop("bulk operations", 2.0, bulk_runner.step, load=load),
-        Loop("older servers", 5.0, catch_up_with_older_servers, load=load),
         Loop("observation", 5.0, _observe, load=load),
         Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
-        Loop("tags", 30.0, TagRowUpkeep().step, load=load),
         Loop("sessions", 60.0, _prune_sessions, load=load),
         # Retention pauses between its batches, so with `paces_itself` the loop does not limit their number.
         Loop("retention", 120.0, Retention().step, load=load, paces_itself=True),
@@ -81,11 +77,8 @@ def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
     """Returns the loop that maintains this process's count parts.
 
     A *count part* is one server's own row for a queue's counts, which spares it a shared lock.
-    Stop it after everything that changes tasks, because it closes the parts when it stops.
     """
-    upkeep = count_parts.PartUpkeep(incarnation)
-    seconds = count_parts.STEP_SECONDS
-    return Loop("count parts", seconds, upkeep.step, load=load, runs_at_stop=True, last_work=upkeep.close_all)
+    return Loop("count parts", count_parts.STEP_SECONDS, count_parts.PartUpkeep(incarnation).step, load=load)
 
 
 def ranking(load: Load = UNLOADED) -> Loop:
@@ -118,7 +111,6 @@ def catch_up(seconds: float) -> None:
         "fairness keys": KeyUpkeep().step,
         "observation": _observe,
         "statistics": StatisticsRefresh().step,
-        "tags": TagRowUpkeep().step,
         "sessions": _prune_sessions,
         "retention": Retention(lease_seconds=seconds).step,
     }

@@ -167,11 +167,6 @@ def counters_drifted(object_id: str, *, unfinished: int, running: int) -> None:
     logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=extra)
 
 
-def counters_corrected(queue_id: str, *, unfinished: int, running: int) -> None:
-    extra = {"queue_id": queue_id, "unfinished_added": unfinished, "running_added": running}
-    logger.info("corrected the counters of a queue by counting its tasks", extra=extra)
-
-
 def due_change_failed(kind: str, error: BaseException, *, failures: int, pause_seconds: float, **names: Any) -> None:
     """Counts and logs that maintenance failed on one row. It continues with the others."""
     DUE_FAILURES.labels(kind=kind).inc()

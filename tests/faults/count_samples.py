@@ -1,13 +1,7 @@
-"""Compares the counts of queues and applications with their tasks throughout a fault run.
+"""Compares the counts of queues and applications with their tasks throughout a fault run."""
 
-Orbit recounts after a server was killed, so an audit at the end alone could miss a wrong count.
-"""
-
-import contextlib
-import threading
-import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from tests.faults.auditor import Usage, exceeded_limits, read_usage, wrong_counts
 from tests.faults.database_servers import outage_errors
@@ -17,7 +11,6 @@ from tests.support.waiting import eventually
 
 PAUSE_SECONDS = 1.0
 TASKS_PER_SECOND_MAX = 20_000  # Each sample scans the tasks, so samples get rarer in a long run.
-CORRECTION = "corrected the counters"
 
 
 class CountSamples:
@@ -25,22 +18,17 @@ class CountSamples:
         self._stage = stage
         self.cases = Counter[str]()
         self.changing: set[str] = set()  # the queues and applications that may get a limit below their usage
-        self._has_mixed_nodes = len(stage.checkouts) > 1
-        self._is_excused = threading.Event()
-        self._excuses = 0
 
     def watch(self) -> None:
         before: Mapping[str, Usage] = {}
         pause = PAUSE_SECONDS
         while not self._stage.finished.wait(pause):
-            excuses, was_excused = self._excuses, self._has_mixed_nodes or self._is_excused.is_set()
             if not (sample := self.take()):
                 continue
             faults = exceeded_limits(usage for usage in sample.values() if usage.identity not in self.changing)
-            if not was_excused and excuses == self._excuses:
-                faults += wrong_counts(sample.values())
-                self.cases[COMPARED] += 1
-                self.cases[COMPARED_WITH_PARTS] += any(usage.nonzero_parts for usage in sample.values())
+            faults += wrong_counts(sample.values())
+            self.cases[COMPARED] += 1
+            self.cases[COMPARED_WITH_PARTS] += any(usage.nonzero_parts for usage in sample.values())
             self._stage.result.broken += [f"at work: {fault}" for fault in faults]
             self._count_tasks_in_parts(before, sample)
             before = sample
@@ -56,27 +44,6 @@ class CountSamples:
 
     def await_sample(self) -> dict[str, Usage]:
         return eventually(self.take, self._stage.patience)
-
-    @contextlib.contextmanager
-    def excused(self) -> Iterator[None]:
-        """For the life of a server that ignores parts. Counts may be wrong until Orbit has corrected them."""
-        self._is_excused.set()
-        self._excuses += 1
-        yield
-        self.await_correction()
-        self._is_excused.clear()
-
-    def await_correction(self) -> None:
-        deadline = time.monotonic() + self._stage.patience
-        while (faults := wrong_counts(self.await_sample().values())) and time.monotonic() < deadline:
-            time.sleep(PAUSE_SECONDS)
-        self._stage.result.broken += [f"not corrected after an old server: {fault}" for fault in faults]
-
-    def judge_corrections(self) -> None:
-        corrections = sum(node.log.read_text(errors="replace").count(CORRECTION) for node in self._stage.nodes)
-        self._stage.result.lines.append(f"counts that a recount corrected: {corrections}")
-        if corrections and not (self._excuses or self._has_mixed_nodes):
-            self._stage.result.broken.append(f"nodes {CORRECTION} {corrections} times, although no old server ran")
 
     def _count_tasks_in_parts(self, before: Mapping[str, Usage], after: Mapping[str, Usage]) -> None:
         for identity, earlier in before.items():

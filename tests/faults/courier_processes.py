@@ -1,17 +1,14 @@
 """Runs the Django project in `courier` during a fault run: its web processes, relay and workers, and their faults."""
 
-import fcntl
 import json
 import random
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 
 from tests.faults.acts import Act, freeze
-from tests.faults.audit_failures import ALL_TASKS, audit_failures, read_deliveries
-from tests.faults.auditor import ENDS, Report
-from tests.faults.courier.web import locked
+from tests.faults.audit_failures import audit_failures, read_deliveries
+from tests.faults.auditor import Report
 from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.projects import RELAY, WEB, WORKER, Project
 from tests.faults.sequence_operator import SequenceOperator
@@ -27,7 +24,6 @@ WATCHES, TASKS_WITH_ON_FAILURE = "SELECT COUNT(*) FROM orbit_outbox_feedposition
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 6.0  # before each fault, so that a killed worker has started again
 FAILURE_SECONDS = 15.0  # to wait for a commit that calls `on_failure`
-IDLE_SECONDS_MAX = 240  # Faults continue meanwhile, so the run's patience does not apply.
 
 
 class Courier(Project):
@@ -50,8 +46,6 @@ class Courier(Project):
 
     def faults(self) -> dict[str, Act]:
         def inject(fault: Act, dice: random.Random) -> int | None:
-            with locked(self._folder, fcntl.LOCK_SH):  # Faults would prolong `idle`, and prove nothing during it.
-                pass
             return 0 if self._stage.stopped.wait(CALM_SECONDS) else fault(dice)
 
         return {
@@ -79,23 +73,6 @@ class Courier(Project):
     def audit(self) -> Report:
         with self._stage.database() as orbit, self.database() as project:
             return audit_failures(*read_deliveries(orbit, project))
-
-    @contextmanager
-    def idle(self) -> Iterator[None]:
-        """No task is unfinished during the block. An old server's sweeps know neither `on_failure` nor sequences."""
-        with locked(self._folder), self.operator.clearing():
-            eventually(self._is_idle, IDLE_SECONDS_MAX)
-            yield
-
-    def _is_idle(self) -> bool:
-        time.sleep(0.5)  # The last query scans the tasks.
-        try:
-            with self._stage.database() as orbit, self.database() as project:
-                pending = project.value("SELECT COUNT(*) FROM orbit_outbox_outboxentry WHERE state = 'PENDING'")
-                unfinished = f"SELECT COUNT(*) FROM {ALL_TASKS} AND t.state NOT IN {ENDS}"
-                return not (pending or orbit.value(SEQUENCE_ROWS) or orbit.value(unfinished))
-        except outage_errors():
-            return False
 
     def _kill_worker(self, dice: random.Random) -> None:
         self._restart(dice.choice(self.names(WORKER)), dice)

@@ -56,7 +56,6 @@ class Orders:
     began_at: float = 0.0  # of the run; a bulk client that has fallen behind its rate catches up
     pause: float = 0.0  # seconds at most that a client adds before each request
     on_request: bool = False  # whether all nodes know that retry mode
-    only_repeats: bool = False  # such a client ends when its predecessor's requests are answered
 
     @property
     def path(self) -> Path:
@@ -182,7 +181,7 @@ def client(orders: Orders) -> None:
     for first in range(0, len(open_ones), BATCH):
         ask(open_ones[first : first + BATCH])
     following = max(asked, default=0) + 1
-    while not orders.only_repeats and not (Path(orders.folder) / "stop").exists():
+    while not (Path(orders.folder) / "stop").exists():
         count = _await_turn(orders, following, dice)
         numbers = range(following, following + count)
         following += count

@@ -68,11 +68,9 @@ KEYED_IN_PARTS = "tasks with a fairness key accepted while their queue had parts
 PLAIN_IN_PARTS = "tasks without a fairness key accepted while their queue had parts"
 LIMITS_ON_PARTS = "limits set on a count that had parts"
 LIMITS_REACHED = {count: f"new limits on {count} tasks that were reached" for count in ("unfinished", "running")}
-ACCEPTED_BY_OLD, STARTED_BY_OLD = "tasks accepted by the old server", "attempts started by the old server"
 # These are for every three minutes of a run, or for every 10,000 tasks.
 PARTS_MIN = {COMPARED: 15, COMPARED_WITH_PARTS: 5, KEYED_IN_PARTS: 30, PLAIN_IN_PARTS: 30}
 LIMITS_MIN = dict.fromkeys([LIMITS_ON_PARTS, *LIMITS_REACHED.values()], 1)
-OLD_SERVER_MIN = {ACCEPTED_BY_OLD: 10, STARTED_BY_OLD: 5}
 
 
 def too_rare(counts: Mapping[str, int], minimums: Mapping[str, int], *, tasks: int, at_least: int) -> list[str]:

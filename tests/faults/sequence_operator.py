@@ -3,7 +3,6 @@
 import contextlib
 import random
 import time
-from collections.abc import Iterator
 
 import httpx2
 
@@ -27,19 +26,9 @@ class SequenceOperator:
         self._dice = random.Random(f"{stage.seed} sequences")
         self.looks = 0  # at which a task waited
         self.queues: dict[str, str] = {}  # ids by name
-        self._is_clearing = False
 
     def make_queues(self) -> None:
         self.queues = {name: self._api.make_queue(name=name)["queue_id"] for name in ("wide", "narrow")}
-
-    @contextlib.contextmanager
-    def clearing(self) -> Iterator[None]:
-        """Cancels every task during the block, because a long sequence can take minutes under faults."""
-        self._is_clearing = True
-        try:
-            yield
-        finally:
-            self._is_clearing = False
 
     def run(self) -> None:
         while not self._stage.finished.wait(PAUSE_SECONDS):
@@ -48,7 +37,7 @@ class SequenceOperator:
                 self._set_limit()
 
     def _set_limit(self) -> None:
-        is_ending = self._is_clearing or self._stage.stopped.is_set()
+        is_ending = self._stage.stopped.is_set()
         limit = 2 if time.monotonic() % CYCLE_SECONDS < FULL_SECONDS and not is_ending else None
         with self._stage.database() as orbit:
             current = orbit.value(f"SELECT max_unfinished FROM orbit_queue WHERE queue_id = '{self.queues['narrow']}'")
@@ -64,12 +53,8 @@ class SequenceOperator:
             unfinished = orbit.rows(f"{tasks} AND finished_at IS NULL")
         self._stage.result.broken += [f"at work: {fault}" for fault in audit_heads(members, rechecked)]
         self.looks += any(one.is_waiting for one in members)
-        if self._is_clearing:
-            for queue_id in self.queues.values() if unfinished else ():
-                if (answer := self._api.post("/v1/tasks:cancel", {"queue_id": queue_id})).status != 503:
-                    answer.expect(200)
         # After the last fault, a cancel could hide that a sequence is stuck.
-        elif unfinished and self._dice.random() < CANCELED and not self._stage.stopped.is_set():
+        if unfinished and self._dice.random() < CANCELED and not self._stage.stopped.is_set():
             self._post("cancel", *self._dice.choice(unfinished))
         for task_id, revision in halting:
             # A task always gets the same decision. After a dismissal, a delayed replay would join the sequence's end.

@@ -27,7 +27,7 @@ from typing import Any
 import httpx2
 
 from orbit_sdk.worker.session.reserve import FINISHES_MIN
-from tests.faults import keyed_load, old_server
+from tests.faults import keyed_load
 from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts
 from tests.faults.audit_celery import audit_celery, celery_task_ids
@@ -62,7 +62,6 @@ from tests.faults.load_minimums import (
     CASES_MIN,
     COURIER_MIN,
     LIMITS_MIN,
-    OLD_SERVER_MIN,
     OUTCOMES_MIN,
     PARTS_MIN,
     SEQUENCES_MIN,
@@ -167,7 +166,6 @@ class Torture(Stage):
         self.snapshots = Snapshots([self.database, *(project.database for project in self.projects)], self.stopped)
         self.samples = CountSamples(self)
         self.limit_changes = LimitChanges(self, server, self.samples)
-        self.old_server = old_server.OldServer(self, self.samples, SETTINGS)
         self.poll_seconds = max(2.0, tasks / 10_000)  # each poll scans the tasks
         if self.has_keys:
             self.statements = (*self.statements, b"orbit_key_backlog", b"superseded_by =", b"orbit_unique_key")
@@ -189,7 +187,6 @@ class Torture(Stage):
             self.courier.start()
             self.samples.changing.add(self.courier.operator.queues["narrow"])
             observers += [self.courier.operator.run, self.courier.watch_snoozes]
-            self.old_server.without_new_features = self.courier.idle
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
         loads = []
@@ -262,8 +259,6 @@ class Torture(Stage):
         shares |= {"pause": LIGHT_PAUSE_SECONDS} if self.light else {}
         for one in range(NODES if self.bulk else 1):  # so that their tasks keep their share of the total
             start("client", f"client-{number}-{one}", number + one, queues, 0, keyed_queues=keyed_queues, **shares)
-        _, orders = self.parties[f"client-{number}-0"]
-        self.old_server.clients.append(orders)
         if self.has_keys:  # at the other node, with the same debounce keys and unique keys
             shares = {"debounced": 1, "unique": UNIQUE_IN_BURSTS}
             start("client", f"bursts-{number}", number + 1, queues, 0, keyed_queues=keyed_queues, **shares)
@@ -347,7 +342,6 @@ class Torture(Stage):
             "shared jobs": self.takeovers.faults() if self.takeovers else {},
             "snapshots": self.snapshots.faults(),
             "limits": self.limit_changes.faults() if is_long else {},
-            "old server": self.old_server.faults() if is_long else {},
         }
 
     # -- threads
@@ -499,18 +493,6 @@ class Torture(Stage):
                 self._empty_outbox(courier)  # A second call for a failure could still be there.
                 self._await_none("rows of sequences", database, SEQUENCE_ROWS)
             self._await_none("rows of idle keys", database, IDLE_KEYS)
-        if len(self.checkouts) > 1:
-            self._complete_upgrade()
-
-    def _complete_upgrade(self) -> None:
-        """Counts must be exact again once the other version has gone."""
-        for node in self.nodes:
-            if node.checkout != ROOT:
-                if code := node.stop():
-                    self.result.broken.append(f"{node.url} ended with {code}")
-                node.checkout = ROOT
-                self.start_until_alive(node)
-        self.samples.await_correction()
 
     def _await_none(self, what: str, database: Database, count: str) -> None:
         self._await_zero(what, partial(database.value, count), pause=max(0.3, self.tasks / 50_000))  # It may scan.
@@ -560,7 +542,6 @@ class Torture(Stage):
             self.result.broken += audit(database, history, books=books)
             self.result.broken += leases_were_kept(database, lease_ms=int(SETTINGS["ORBIT_LEASE_MS"]))
             slots = {name: orders.concurrency for name, (_, orders) in self.parties.items()}
-            slots[old_server.WORKER] = old_server.SLOTS
             slots = defaultdict(lambda: TELLER_SLOTS, slots)  # A Django worker chooses its own name.
             self.result.broken += slots_were_free(database, slots)
             handed_over = starts_with_a_finish(database)
@@ -619,13 +600,9 @@ class Torture(Stage):
         self.result.lines.append(f"connections to the database: {listed(logins)}")
 
     def _judge_counts(self) -> None:
-        self.samples.judge_corrections()
         minimums = dict(PARTS_MIN) if len(self.checkouts) == 1 else {}
         if self.limit_changes.has_begun:
             minimums |= LIMITS_MIN
-        if self.old_server.visits:
-            self.old_server.judge()
-            minimums |= OLD_SERVER_MIN
         for case, minimum in minimums.items():
             count, wanted = self.samples.cases[case], minimum * self.cases_min
             self.result.lines.append(f"{case}: {count:,}")

@@ -2,6 +2,8 @@
 
 A *migration lock* lets one process migrate at a time. A migration can also fail to lock its table, because running
 servers use it. The command then releases the migration lock, pauses, and tries again with the migrations that are left.
+
+A migration with `needs_stopped_servers = True` makes the command refuse to begin while a server is running.
 """
 
 import signal
@@ -27,6 +29,7 @@ from tasks_app.databases.migration_records import record_atomically
 from tasks_app.databases.migration_rendering import limit_rendering
 from tasks_app.databases.mysql.storage_engines import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.transactions import error_code
+from tasks_app.domain.upkeep.live_servers import live_servers
 from tasks_app.runtime.first_start import count_missing_migrations
 from tasks_app.shared.migration_waits import WaitReporter
 
@@ -55,8 +58,10 @@ class Command(DjangoMigrate):
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
         connection.close()  # the system checks opened it with a node's timeouts
-        pre_migrate.connect(prepare_plan, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
         waits = WaitReporter(self.stderr.write)  # tells the user why the command is waiting
+        check_servers = partial(_require_stopped_servers, waits)
+        for receiver in (check_servers, prepare_plan):
+            pre_migrate.connect(receiver, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
         try:
             # `long_statements` replaces a server's short timeouts, which a migration of a large table would exceed.
             with backend_of(connection).long_statements(), connection.execute_wrapper(waits):
@@ -74,7 +79,7 @@ class Command(DjangoMigrate):
     ) -> None:
         """Retries a migration that could not lock a table.
 
-        The migration lock is released between tries, because servers of 1.9.0 and earlier need it to start.
+        The migration lock is released between tries, because the wait for a table has no limit.
         """
         self._chosen_verbosity = options["verbosity"]
         while not self._try_to_migrate(connection, waits, options):
@@ -134,6 +139,18 @@ class Command(DjangoMigrate):
             if options["verbosity"] >= 1:
                 self.stdout.write(f"Converting {table} to InnoDB")
             convert_to_innodb(connection, table)
+
+
+def _require_stopped_servers(waits: WaitReporter, plan: Sequence[tuple[Migration, bool]], **kwargs: object) -> None:
+    """Receives `pre_migrate`, and raises CommandError if a server is running that the plan needs stopped."""
+    pending = [migration for migration, is_backwards in plan if not is_backwards]
+    if not any(getattr(migration, "needs_stopped_servers", False) for migration in pending):
+        return
+    if servers := live_servers(waits.say):
+        raise CommandError(
+            f"this upgrade needs every Orbit server stopped, but these are running: {', '.join(servers)}. "
+            "Stop them, or the `manage.py orbit` or `celery worker` that runs them, and try again."
+        )
 
 
 def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: object) -> None:

@@ -8,8 +8,6 @@ the parts: they are folded and deleted.
 A queue has parts exactly when its `parts_folded_at` is set. `quotas.py` then writes to a part instead of the queue's
 row. Parts are added and removed only while the queue's row is locked. A periodic job (`upkeep/count_parts.py`) decides
 when to open and fold them.
-
-Releases before 1.8.0, called *older* below, ignore parts, and can make the counts wrong (`recounts.py`).
 """
 
 import threading
@@ -22,7 +20,7 @@ from django.db.models.expressions import RawSQL
 
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
-from tasks_app.domain.limits import count_rows, recounts
+from tasks_app.domain.limits import count_rows
 from tasks_app.domain.limits.count_rows import (
     Counts,
     LockedPart,
@@ -39,7 +37,6 @@ LIMITS: Final = ("max_unfinished", "max_running")
 NODE_SILENCE_SECONDS_MAX: Final = 30
 # The `writer` of the part that the processes which are not servers share, such as management commands.
 _SHARED_WRITER: Final = ""
-_VERSIONS_WITHOUT_PARTS: Final = [f"1.{minor}.0" for minor in range(8)]
 # Matches a queue if neither it nor its application has one of `LIMITS`.
 _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "application__") for name in LIMITS})
 
@@ -90,52 +87,28 @@ this_process = ProcessParts()
 
 
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
-    """Returns the statement that adds changes of the counts to a part.
-
-    It matches no row if the part is closed, or if a release before 1.8.0 has set a limit without closing it.
-    """
-    limit = (
-        "SELECT COALESCE(q.max_unfinished, q.max_running, a.max_unfinished, a.max_running)"
-        " FROM orbit_queue q, orbit_application a WHERE q.queue_id = %s AND a.application_id = %s"
-    )
+    """Returns the statement that adds changes of the counts to a part. It matches no row if the part is closed."""
     sql = (
         "UPDATE orbit_count_part SET unfinished = unfinished + %s, running = running + %s"
-        f" WHERE queue_id = %s AND writer = %s AND ({limit}) IS NULL"
+        " WHERE queue_id = %s AND writer = %s"
     )
-    return sql, [unfinished, running, part.queue_id, part.writer, part.queue_id, part.application_id]
+    return sql, [unfinished, running, part.queue_id, part.writer]
 
 
 # -- Which queues have parts
 
 
 def eligible_queues(tx: Tx) -> QuerySet[Queue]:
-    """Returns the queues that should have parts.
-
-    These are the queues without limits, provided that another server is running and that every server supports parts.
-    """
+    """Returns the queues that should have parts: those without limits, provided that another server is running."""
     servers = _recently_seen_servers(tx).exclude(state=NodeState.STOPPED)
     has_other_server = Exists(servers.exclude(incarnation=this_process.incarnation))
-    has_older_server = Exists(servers.filter(version__in=_VERSIONS_WITHOUT_PARTS))
-    return Queue.objects.filter(_IS_UNLIMITED, has_other_server, ~has_older_server)
+    return Queue.objects.filter(_IS_UNLIMITED, has_other_server)
 
 
-def needs_recount(tx: Tx) -> Q:
-    """Returns a filter for the queues with parts whose counts a release before 1.8.0 may have made wrong.
-
-    `recounts.py` explains how such a release does that.
-    """
-    # Setting a limit closes the parts, so only an older release leaves a queue with both.
-    has_limit = ~_IS_UNLIMITED
-
-    is_alive = Q(heartbeat_at__gte=seconds_ago(tx, NODE_SILENCE_SECONDS_MAX)) & ~Q(state=NodeState.STOPPED)
-    has_run_since_fold = Q(heartbeat_at__gte=OuterRef("parts_folded_at"))
-    older_servers = Node.objects.filter(is_alive | has_run_since_fold, version__in=_VERSIONS_WITHOUT_PARTS)
-
-    # A server that restarts under the same name takes over its row in `orbit_node`. So an older release may have run
-    # without leaving a row. The only sign is then a part whose own server is gone.
+def has_abandoned_part(tx: Tx) -> Exists:
+    """Returns a filter for the queues with a part whose server is gone."""
     parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer=_SHARED_WRITER)
-    abandoned_parts = parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation"))
-    return has_limit | Q(Exists(older_servers)) | Q(Exists(abandoned_parts))
+    return Exists(parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation")))
 
 
 def _recently_seen_servers(tx: Tx) -> QuerySet[Node]:
@@ -164,25 +137,17 @@ def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
 def refresh_own_parts(queue_ids: Collection[str]) -> None:
     """Brings `this_process.parts` up to date for these queues, after an update of their counts has matched no row.
 
-    Where a queue has parts, this process gets one too. If the queue has a limit by now, its parts are closed instead.
+    Where a queue has parts, this process gets one too.
     """
-
-    def run(tx: Tx) -> None:
-        queues = with_parts(lock_queues(tx, queue_ids))
-        limited = set(Queue.objects.filter(~_IS_UNLIMITED, pk__in=queues).values_list("pk", flat=True))
-        close(tx, limited)
-        _add_own_parts(tx, {queue_id: queue for queue_id, queue in queues.items() if queue_id not in limited})
-
     _forget_own_parts(queue_ids)
-    run_idempotent_transaction(run)
+    run_idempotent_transaction(lambda tx: _add_own_parts(tx, with_parts(lock_queues(tx, queue_ids))))
 
 
 def _add_own_parts(tx: Tx, queues: LockedQueues) -> None:
     """Inserts this process's missing parts in the locked queues. `this_process` learns of them after the commit."""
     if not queues:
         return
-    # Without a recent heartbeat, a part under this server's name would look abandoned to `needs_recount`. The process
-    # then uses the shared part.
+    # Without a recent heartbeat, a part under this server's name would look abandoned, so it uses the shared part.
     has_heartbeat = _recently_seen_servers(tx).filter(incarnation=this_process.incarnation).exists()
     writer = this_process.incarnation if has_heartbeat else _SHARED_WRITER
     parts = {queue_id: Part(queue_id, queue.application_id, writer) for queue_id, queue in queues.items()}
@@ -206,10 +171,6 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
     It skips locked queues and parts, and waits for no lock once it has locked a part.
     """
     queues = with_parts(lock_queues(tx, queue_ids, skip_locked=True))
-    # Queues that need a recount are left to `close`. Folding would advance `parts_folded_at`, and so erase the sign
-    # that an older server has run since the last fold.
-    for queue_id in _needing_recount(tx, queues):
-        del queues[queue_id]
     if not queues:
         return
     now_us = tx.now_us
@@ -233,22 +194,16 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
     queues = with_parts(lock_queues(tx, queue_ids))
     if not queues:
         return
-    # The recount is slow, so it runs before the parts are locked. It gives the difference between the true and the
-    # stored counts. A task that is submitted meanwhile raises both by one, so the difference stays valid.
-    corrections = {queue_id: recounts.correction_of(tx, queue_id) for queue_id in _needing_recount(tx, queues)}
     part_rows, _ = tx.queries(lock_parts_query(tx, queues), lock_applications_query(tx, queues))
     parts = [LockedPart(*row) for row in part_rows]
-    totals = recounts.corrected(count_rows.totals_by_queue(queues, parts), corrections)
-    recounts.undelete_queues([queue_id for queue_id in corrections if totals[queue_id].unfinished])
+    # Counts that have drifted can add up to less than zero, which a queue's row cannot store.
+    sums = count_rows.totals_by_queue(queues, parts)
+    totals = {queue_id: Counts(max(0, total.unfinished), max(0, total.running)) for queue_id, total in sums.items()}
 
     statements: list[Query] = [("DELETE FROM orbit_count_part WHERE part_ref = %s", [part.part_ref]) for part in parts]
     statements += count_rows.store_statements(tx, queues, totals, folded_at=None)
-    recounted_applications = {queues[queue_id].application_id for queue_id in corrections}
-    statements += [recounts.sum_queues_statement(application_id) for application_id in sorted(recounted_applications)]
     tx.script(statements)
-
     tx.after_commit(partial(_forget_own_parts, queues))
-    recounts.report_after_commit(tx, corrections)
 
 
 def close_application(tx: Tx, application_id: str) -> None:
@@ -264,7 +219,3 @@ def close_application(tx: Tx, application_id: str) -> None:
 def wait_for_writers(tx: Tx, queue_id: str) -> None:
     """Waits for the open transactions that have written a queue's parts, by locking them. The queue must be locked."""
     tx.rows(*lock_parts_query(tx, [queue_id]))
-
-
-def _needing_recount(tx: Tx, queue_ids: Collection[str]) -> list[str]:
-    return list(Queue.objects.filter(needs_recount(tx), pk__in=queue_ids).values_list("pk", flat=True))

@@ -39,7 +39,6 @@ class PartUpkeep:
         # Both are in monotonic seconds.
         self._check_every_step_until = 0.0
         self._next_idle_check_at = 0.0
-        self._has_seen_parts = False
 
     def step(self) -> None:
         """Folds the parts that are due. Then opens parts for the queues that this server changed without one."""
@@ -64,17 +63,12 @@ class PartUpkeep:
         self._in_batches(count_parts.open_own_parts, eligible.values_list("application_id", "pk"))
 
     def fold_due(self) -> None:
-        """Folds the parts of the queues that are due.
-
-        A server before 1.8.0 ignores parts, so it can make the counts of a queue with parts wrong. If that may have
-        happened, the queue needs a recount (`limits/recounts.py`), and its parts are closed instead of folded.
-        """
+        """Folds the parts of the queues that are due, and closes those of a queue in which a server has left one."""
         with reading() as tx:
             queue_rows = tx.rows(*self._queues_with_parts)
-        self._has_seen_parts = bool(queue_rows)
         to_close, to_fold = [], []
-        for application_id, queue_id, needs_recount, is_due in queue_rows:
-            if needs_recount:
+        for application_id, queue_id, is_abandoned, is_due in queue_rows:
+            if is_abandoned:
                 to_close.append((application_id, queue_id))
             elif is_due:
                 to_fold.append((application_id, queue_id))
@@ -89,18 +83,8 @@ class PartUpkeep:
             is_due = Q(has_changes, parts_folded_at__lte=count_parts.seconds_ago(tx, FOLD_SECONDS))
             # `parts_folded_at` is NULL unless the queue has parts.
             queues = Queue.objects.exclude(parts_folded_at=None)
-            queues = queues.annotate(needs_recount=count_parts.needs_recount(tx), is_due=is_due)
-        return queues.values_list("application_id", "pk", "needs_recount", "is_due").query.sql_with_params()
-
-    def close_all(self) -> None:
-        """Closes the parts of all queues when this server stops.
-
-        An older release, which ignores parts, may start next, so the queues' rows must have the whole counts. Servers
-        that keep running open new parts.
-        """
-        if self._has_seen_parts or count_parts.this_process.parts:
-            queues = Queue.objects.exclude(parts_folded_at=None)
-            self._in_batches(count_parts.close, queues.values_list("application_id", "pk"))
+            queues = queues.annotate(is_abandoned=count_parts.has_abandoned_part(tx), is_due=is_due)
+        return queues.values_list("application_id", "pk", "is_abandoned", "is_due").query.sql_with_params()
 
     def _in_batches(self, change: Callable[..., None], queues: Iterable[tuple[str, str]]) -> None:
         """Applies `change` to the queues, which are given as (application ID, queue ID).

@@ -3,8 +3,8 @@
 Each sensitive task has an `Erasure` row, which says when to check the task next. A maintenance loop calls `erase_due`.
 If nothing needs the payload any more, the check erases it and deletes the row. Otherwise it sets a later time.
 
-The ledger makes the check due when the task ends. An older server ends a task without doing that, so the checks also
-repeat at growing intervals. See docs/internals/decisions/sensitive-tasks.md.
+The ledger makes the check due when the task ends. A parent or a follow-up task may need the payload for longer, so the
+checks repeat at growing intervals. See docs/internals/decisions/sensitive-tasks.md.
 """
 
 import json
@@ -16,8 +16,6 @@ from typing import Final
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.tasks.controls.replays import was_undone
-from tasks_app.domain.tasks.ledger.failure_watches import CONFIRMED
-from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tasks.workflows.step_records import conceal
 from tasks_app.domain.tasks.workflows.steps import result_bytes
 from tasks_app.instants import to_datetime
@@ -47,7 +45,6 @@ def _check(tx: Tx, erasure: Erasure) -> None:
     if task is None or task.erased_at is not None:
         erasure_row.delete()
         return
-    _mark_replay_and_children(tx, task)
     if _needs_payload(tx, task):
         now = to_datetime(tx.now_us)
         pause = timedelta(seconds=seconds_to_next_check(now - task.updated_at))
@@ -68,19 +65,6 @@ def _find(task_id: str | None) -> Task | None:
     return None if task_id is None else Task.objects.defer("payload", "result").filter(pk=task_id).first()
 
 
-def _mark_replay_and_children(tx: Tx, task: Task) -> None:
-    """Marks the task's replay and children as sensitive. An older server creates them as ordinary tasks."""
-    sql = f"SELECT t.task_id FROM {children_sql(tx)} WHERE c.parent_id = %s AND t.is_sensitive IS NULL"
-    # A task that has had no attempt has submitted no children.
-    unmarked = [task_id for (task_id,) in tx.rows(sql, [task.pk])] if task.attempts else []
-    replay = _find(task.replayed_as)
-    if replay is not None and not replay.is_sensitive:
-        unmarked.append(replay.pk)
-    for task_id in sorted(unmarked):
-        if Task.objects.filter(pk=task_id, is_sensitive=None).update(is_sensitive=True):
-            Erasure.objects.create(task_id=task_id, due_at=to_datetime(tx.now_us))
-
-
 def _needs_payload(tx: Tx, task: Task) -> bool:
     """Returns whether a run, a replay, the parent or a follow-up task may still read the payload.
 
@@ -96,8 +80,8 @@ def _awaits_on_failure(task: Task) -> bool:
     """Whether the task ended without success, and a worker has yet to handle that failure for `on_failure`."""
     if task.state == TaskState.SUCCEEDED:
         return False
-    # When a worker confirms that it has handled a failure, the `Failure` row is deleted or marked as CONFIRMED.
-    return Failure.objects.filter(pk=task.pk).exclude(watch_id=CONFIRMED).exists()
+    # When a worker confirms that it has handled a failure, the `Failure` row is deleted.
+    return Failure.objects.filter(pk=task.pk).exists()
 
 
 def _was_just_reconciled(tx: Tx, task: Task) -> bool:

@@ -1,20 +1,9 @@
-"""Finds the sequences that disagree with their tasks, and has them repaired.
+"""Finds the sequences that disagree with their tasks, for `orbit_check`."""
 
-Only the first task of a sequence, its head, may run. When the head ends, the next task must become the head. A server
-before 1.9.0 ends a task without doing that, and the sequence is then *outdated*: it would wait for ever.
-
-`find_outdated` finds such sequences. `request_rechecks` then makes a sweep look at their heads again, and move on if
-they have ended. Maintenance does this every few seconds while an older server runs, and retention does it in each
-round. `check` only reports, for `orbit_check`.
-"""
-
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections.abc import Iterator
 from typing import Final
 
-from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
-from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL, recheck_expected
-from tasks_app.domain.tasks.records import older_servers
+from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL
 from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL
 from tasks_app.domain.upkeep.checks import Finding, walk
 
@@ -30,7 +19,6 @@ _IS_OUTDATED: Final = (
     " OR (t.state = 'FAILED') <> (s.halted_at IS NOT NULL)))"
 )
 _WITH_HEAD: Final = "LEFT JOIN orbit_task t ON t.task_id = s.head_id"
-_PAGE_SEQUENCES: Final = 500
 
 
 def check() -> Iterator[Finding]:
@@ -75,37 +63,3 @@ def _check_heads() -> Iterator[Finding]:
             yield Finding("sequences", f"sequence {key}", f"has the head {head_id}, but its first task is {first_id}")
         elif is_outdated:
             yield Finding("sequences", f"sequence {key}", f"is stuck at {head_id}, which is {state or 'deleted'}")
-
-
-def catch_up_with_older_servers() -> None:
-    """Requests rechecks for the heads that an older server has ended, if one is running or has only just stopped."""
-    after: str | None = ""
-    while after is not None:
-        with reading() as tx:
-            if not tx.rows(older_servers.any_active_sql(tx)):
-                return
-            outdated, after = find_outdated(tx, after, cutoff=0, size=_PAGE_SEQUENCES)
-        if outdated:
-            run_idempotent_transaction(partial(request_rechecks, sequence_ids=outdated, cutoff=0))
-            recheck_expected.set()  # Tells this process that there are rechecks to do.
-
-
-def find_outdated(tx: Tx, after: str, cutoff: int, size: int) -> tuple[list[str], str | None]:
-    """Returns the outdated ones among the next sequences, and the ID to continue after.
-
-    Retention calls this and `request_rechecks` for its kind "sequences", which is why both take an unused `cutoff`.
-    """
-    rows = tx.rows(
-        f"SELECT s.sequence_id, {_IS_OUTDATED} FROM (SELECT * FROM orbit_sequence WHERE sequence_id > %s"
-        f" ORDER BY sequence_id LIMIT {size}) s {_WITH_HEAD} ORDER BY s.sequence_id",
-        [after],
-    )
-    outdated = [sequence_id for sequence_id, is_outdated in rows if is_outdated]
-    continue_after = rows[-1][0] if len(rows) == size else None
-    return outdated, continue_after
-
-
-def request_rechecks(tx: Tx, sequence_ids: Sequence[str], cutoff: int) -> int:
-    """Schedules a recheck of the sequences, which deletes the places of ended tasks. Returns their number."""
-    changes = [{"recheck_at": tx.now_us}] * len(sequence_ids)
-    return tx.execute(*tx.dialect.update_by_id("orbit_sequence", "sequence_id", sequence_ids, changes))

@@ -3,7 +3,6 @@
 Run it in the folder of the fault run. Its arguments are the queues' ids by name, as JSON, and the nodes' URLs.
 """
 
-import fcntl
 import json
 import os
 import random
@@ -19,14 +18,14 @@ from django.db import Error, connection, transaction
 
 from tests.faults.audit_failures import MODULE
 from tests.faults.audit_sequences import HTTP, NEVER_SENT, OUTBOX
-from tests.faults.courier.web import enqueue, locked
+from tests.faults.courier.web import enqueue
 from tests.faults.killable import AnyNode
 from tests.faults.parties import ANSWER_SECONDS
 from tests.support.api import Api, task_request
 
 ROUTES = 16  # sequence keys; few, so that scanners meet
 PAUSE_SECONDS = 0.3, 1.5
-BACKLOG_MAX = 60  # outbox entries and waiting tasks; more would delay the old server's visits
+BACKLOG_MAX = 60  # outbox entries and waiting tasks
 # Most scans meet a mishap, because only a few hundred run in ten minutes of faults.
 FATES = 8 * ["arrives"] + 6 * ["stumbles", "needs a replay"] + 4 * ["expires"] + ["raises", "vanishes"]
 
@@ -104,7 +103,7 @@ def _deal(group: str, way: str, queues: list[str], dice: random.Random) -> list[
 def _enqueue(scans: list[Scan]) -> None:
     from tests.faults.courier import tasks
 
-    with locked(Path(), fcntl.LOCK_SH), transaction.atomic():
+    with transaction.atomic():
         for scan in scans:
             enqueue(getattr(tasks, scan.function).using(queue_name=scan.queue, **scan.options), scan.name, scan.fate)
 
@@ -113,8 +112,7 @@ def _submit(api: Api, scans: list[Scan], queues: dict[str, str]) -> set[str]:
     """Sends the whole batch, and returns the reasons to send it again."""
     items = [{"idempotency_key": scan.name, "task": _request(scan, queues[scan.queue])} for scan in scans]
     try:
-        with locked(Path(), fcntl.LOCK_SH):
-            answer = api.post("/v1/tasks:batch", {"items": items})
+        answer = api.post("/v1/tasks:batch", {"items": items})
     except httpx2.HTTPError as error:
         return {type(error).__name__}
     if answer.status == 503:

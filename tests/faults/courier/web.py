@@ -1,12 +1,9 @@
 """Enqueues, cancels and replays deliveries until the file `stop` exists. Run it in the folder of the fault run."""
 
-import fcntl
 import itertools
 import json
 import random
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -37,10 +34,9 @@ def main() -> None:
                     return
                 task = tasks.deliver_in_child if fate == "dies" else dice.choice([tasks.deliver, tasks.deliver_once])
                 task = task.using(fairness_key=f"carrier {dice.randrange(CARRIERS)}")
-                with locked(Path(), fcntl.LOCK_SH):
-                    result = enqueue(task, f"{round_number}.{number}", fate)
-                    if fate == "raises":
-                        _replay_newest_failure(task)
+                result = enqueue(task, f"{round_number}.{number}", fate)
+                if fate == "raises":
+                    _replay_newest_failure(task)
                 if fate == "is canceled":
                     to_cancel.append(result)
                 elif fate == "arrives" and to_cancel:
@@ -48,14 +44,6 @@ def main() -> None:
         except (Error, OrbitError) as error:  # The audit reads what was committed.
             tasks.history().write("round abandoned", error=repr(error))
             connection.close()
-
-
-@contextmanager
-def locked(folder: Path, mode: int = fcntl.LOCK_EX) -> Iterator[None]:
-    """Holds the lock without which no task is added. The processes that add tasks share it."""
-    with (folder / "courier.lock").open("w") as file:
-        fcntl.flock(file, mode)
-        yield
 
 
 @transaction.atomic

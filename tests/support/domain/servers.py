@@ -16,12 +16,12 @@ from tests.tasks_app import factories as f
 HOUR_US = 3_600_000_000
 
 
-def register_node(version: str = VERSION) -> str:
+def register_node() -> str:
     """A node that counts as alive however long the test takes. Returns its name, which is also its incarnation."""
     now = f.now()
     name = ids.new_id(now)
     Node.objects.create(
-        node_id=name, incarnation=name, state="SERVING", version=version, started_at=now, heartbeat_at=now + HOUR_US
+        node_id=name, incarnation=name, state="SERVING", version=VERSION, started_at=now, heartbeat_at=now + HOUR_US
     )
     return name
 

@@ -1,6 +1,5 @@
 """Tags through the API: submitting, inheriting, filtering and pruning."""
 
-import json
 from dataclasses import replace
 
 import pytest
@@ -9,8 +8,7 @@ from django.db import connection
 from tasks_app.domain.tasks.queries import id_search, task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.submission import submission
-from tasks_app.domain.upkeep import tag_rows
-from tasks_app.models import StandingCancel, Task, TaskTag
+from tasks_app.models import Task, TaskTag
 from tasks_app.shared import tag_index
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, statements, work_of
@@ -99,8 +97,6 @@ def test_a_cancel_covers_the_tagged_calls_that_were_in_an_outbox(tenant, caller)
 
     assert arrive(before, "b", "a") is TaskState.CANCELED
     assert {arrive(before), arrive(before, "b"), arrive(f.now(), "a")} == {TaskState.READY}
-    for_older_servers = json.loads(StandingCancel.objects.get().criteria)
-    assert "tag" not in for_older_servers and not isinstance(for_older_servers["fairness_key"], str | None)
 
 
 def test_a_plans_runs_have_its_tags(caller):
@@ -180,23 +176,3 @@ def test_ready_tasks_of_a_tag_add_no_work_for_its_running_ones(tenant, monkeypat
         f.execute("ANALYZE orbit_task_tag")
 
     assert_not_more(work_of_list(tenant, [running], states=[TaskState.RUNNING]), few)
-
-
-def test_rows_of_an_older_server_are_found_and_then_completed(tenant, caller, monkeypatch):
-    monkeypatch.setattr(tag_rows, "BATCH_ROWS", 2)
-    states = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED, TaskState.READY)
-    for state in states:
-        f.in_state(tenant, state, tags=("a", "b"))
-    tasks = dict(Task.objects.values_list("state", "pk"))
-    f.submit(f.make_tenant(), tags=("a",))
-    complete = set(TaskTag.objects.values_list())
-    TaskTag.objects.update(final_state="")
-    TaskTag.objects.exclude(task_id=tasks[TaskState.FAILED]).update(handler_ref=0)  # A new server accepted that one.
-
-    for state, task_id in tasks.items():
-        assert found(caller, f"tag=a&state={state}") == found(caller, f"tag=b&state={state}&handler=h") == [task_id]
-    upkeep = tag_rows.TagRowUpkeep()
-    while upkeep.step():
-        pass
-
-    assert set(TaskTag.objects.values_list()) == complete

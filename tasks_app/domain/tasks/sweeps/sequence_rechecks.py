@@ -1,9 +1,8 @@
 """Advances the sequences that could not advance when their previous task ended. Every server does this periodically.
 
 The *head* is the first task of a sequence. The transaction that ends a head normally wakes the next task.
-A recheck is needed in three cases:
+A recheck is needed in two cases:
 - The next task was locked at that moment.
-- A server of an older release ended the head.
 - The head ended while its code was still running. It keeps its place until its worker stops reporting that code.
 """
 

@@ -12,7 +12,6 @@ firings           TASKS                     the firing        the task has ended
 deleted plans     like dead letters         the deletion      its firings are deleted
 bursts            no period                                   the newest task of the debounce group has ended
 unique keys       no period                                   the task that has the key has ended
-sequences         no period; see `find_outdated_sequences`
 joined calls      TASKS                     the call          the task is deleted
 merged calls      one day                   the task's end
 merges            one day                   the task's end
@@ -37,7 +36,6 @@ from django.conf import settings
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks.queries import feed_gaps
-from tasks_app.domain.upkeep import sequences
 from tasks_app.domain.upkeep.retention import (
     deleted_plans,
     generated_keys,
@@ -112,8 +110,6 @@ _BUILT_IN_KINDS = (
     Kind("deleted plans", old_tasks.dead_letters_days, deleted_plans.find, deleted_plans.delete, Scan.ONCE_PER_REVISIT),
     expiring_with_newest_task("bursts", Burst, "orbit_burst", "burst_id"),
     expiring_with_newest_task("unique keys", UniqueKey, "orbit_unique_key", "key_id"),
-    # This kind deletes nothing itself. It uses the rounds to find sequences that are stuck, and has them repaired.
-    Kind("sequences", lambda: 0, simple_kinds.find_outdated_sequences, sequences.request_rechecks),
     Kind(
         "joined calls",
         lambda: settings.ORBIT.retain_tasks_days,

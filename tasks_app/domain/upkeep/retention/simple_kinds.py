@@ -13,7 +13,6 @@ from django.conf import settings
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.ordering.stopping import with_key_of_stopping_task
-from tasks_app.domain.upkeep import sequences
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.domain.upkeep.retention import queries
 from tasks_app.domain.upkeep.retention.kind import Found, Kind, Scan, assumed_now
@@ -114,9 +113,3 @@ def expiring_with_shared_task(name: str, table: str, id_column: str) -> Kind:
         return Found([row_id for row_id, needed in rows if not needed], continue_after)
 
     return Kind(name, lambda: 1, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)
-
-
-def find_outdated_sequences(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the sequences that are stuck, because a server before 1.9.0 ended their head without starting the next."""
-    sequence_ids, continue_after = sequences.find_outdated(tx, after, cutoff, size)
-    return Found(sequence_ids, continue_after)

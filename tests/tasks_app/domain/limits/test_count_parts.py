@@ -33,7 +33,7 @@ def second(servers):  # noqa: F811
 
 
 def in_rows(tenant):
-    """The counts that an older release reads. Those of the queue and of the application must agree."""
+    """The counts without the parts. Those of the queue and of the application must agree."""
     (counts,) = {(row.unfinished, row.running) for row in (f.queue_row(tenant.queue_id), f.application_row(tenant))}
     return counts
 
@@ -140,15 +140,6 @@ def test_a_new_limit_waits_for_open_transactions_and_is_then_exact(tenant, point
     assert CountPart.objects.get().writer == first.name
 
 
-@pytest.mark.parametrize(("model", "full"), [(Queue, QueueFull), (Application, ApplicationFull)])
-def test_a_limit_that_an_older_release_sets_counts_the_parts(tenant, model, full):
-    f.submit_many(tenant, 2)
-    model.objects.update(max_unfinished=2)
-
-    with pytest.raises(full):
-        f.submit(tenant)
-
-
 def test_a_queue_is_not_deleted_while_a_server_accepts_a_task(tenant, points):
     other, resume = points.pause("accept.before_commit", lambda: f.submit(tenant))
     deleter = beside(lambda: delete_queue(tenant.principal, tenant.queue_id, actor=SYSTEM))
@@ -159,50 +150,26 @@ def test_a_queue_is_not_deleted_while_a_server_accepts_a_task(tenant, points):
     assert isinstance(deleter.outcome(), FailedPrecondition)
 
 
-def test_a_queue_with_tasks_that_an_older_release_deleted_returns(tenant, first):
-    task_id = f.submit(tenant)
-    Queue.objects.update(deleted_at=f.now(), max_unfinished=0)
-
-    first.upkeep.step()
-
-    assert (Queue.objects.get().deleted_at, f.claim_ids(tenant)) == (None, [task_id])
-
-
-@pytest.mark.parametrize("older", ["is alive", "has stopped", "ran under the name of a killed server"])
-def test_counts_are_right_again_after_an_older_release(tenant, first, second, older):
-    ended, _ = f.submit_many(tenant, 2)
-    if "killed" in older:
-        Node.objects.filter(pk=first.name).update(incarnation="0" * 32)
-    else:
-        Node.objects.filter(pk=register_node("1.7.0")).update(state="SERVING" if "alive" in older else "STOPPED")
-    f.cancel(tenant, ended)
-    CountPart.objects.filter(writer=first.name).update(unfinished=2)  # Its decrement stopped at zero.
+def test_the_parts_of_a_server_that_is_gone_are_closed(tenant, first, second):
+    offer = f.running(tenant)
+    Node.objects.filter(pk=first.name).update(heartbeat_at=1)
 
     second.enter().upkeep.step()
 
-    assert (in_rows(tenant), CountPart.objects.count()) == ((1, 0), 0)
+    assert (in_rows(tenant), CountPart.objects.count()) == ((1, 1), 0)
+    first.enter()  # It was only silent, and still believes that it has a part.
+    f.finish(offer)
+    assert in_rows(tenant) == (0, 0)
 
 
-@pytest.mark.parametrize("other", [{"version": "1.7.0"}, {"state": "STOPPED"}], ids=["older", "none"])
-def test_parts_need_another_server_and_no_older_one(tenant, first, second, other):
+def test_parts_need_another_server(tenant, first, second):
     run_transaction(lambda tx: count_parts.close(tx, [tenant.queue_id]))
-    Node.objects.filter(pk=second.name).update(**other)
+    Node.objects.filter(pk=second.name).update(state="STOPPED")
     f.submit(tenant)
 
     first.upkeep.step()
 
     assert not CountPart.objects.exists()
-
-
-def test_a_stopping_server_leaves_whole_counts_in_the_rows(tenant, first, second):
-    offer = f.running(tenant)
-
-    second.enter().upkeep.close_all()
-
-    assert in_rows(tenant) == (1, 1)
-    first.enter()
-    f.finish(offer)
-    assert in_rows(tenant) == (0, 0)
 
 
 def test_a_repair_corrects_a_wrong_part(tenant):

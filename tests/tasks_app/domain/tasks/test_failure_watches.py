@@ -2,15 +2,13 @@
 
 import pytest
 
-from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.ledger.failure_watches import confirm, watch
 from tasks_app.domain.upkeep import retention
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.retention.kind import US_PER_DAY
-from tasks_app.ids import new_id
-from tasks_app.models import Erasure, Failure, FailureWatch, Node
+from tasks_app.models import Erasure, Failure, FailureWatch
 from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
@@ -96,24 +94,6 @@ def test_a_failure_is_pruned_with_its_task(tenant, monkeypatch):
         list(retention.run(kind))
 
     assert listed(tenant) == []
-
-
-def test_each_running_server_that_records_no_failures_is_logged_once(tenant, caplog):
-    now, never = database_now_us(), 1
-    for name, version, state, at in [
-        ("a", "1.8.0", "SERVING", now),
-        ("b", "1.8.0", "STOPPED", now),
-        ("c", "1.8.0", "SERVING", never),
-        ("d", "1.10.0", "SERVING", now),
-    ]:
-        Node.objects.create(
-            node_id=name, incarnation=new_id(now), version=version, state=state, started_at=at, heartbeat_at=at
-        )
-
-    listed(tenant)
-    listed(tenant)
-
-    assert [line.partition(",")[0] for line in caplog.messages if "on_failure" in line] == ["server a runs Orbit 1.8.0"]
 
 
 def test_a_worker_can_list_the_failures_behind_one_that_it_leaves_unconfirmed(tenant):

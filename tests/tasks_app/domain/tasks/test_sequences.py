@@ -1,4 +1,4 @@
-"""Sequences together with other features, locks and older servers. `test_sequences_model.py` mixes the common cases."""
+"""Sequences together with other features and locks. `test_sequences_model.py` mixes the common cases."""
 
 from dataclasses import replace
 
@@ -191,20 +191,6 @@ def test_a_task_that_is_locked_at_its_turn_is_woken_by_a_recheck(tenant):
     assert "resource keys" not in idle_loops(with_sequences=False)
     assert (recheck_sequences(), recheck_sequences()) == (1, 0)
     assert drain(tenant) == waiting
-
-
-@pytest.mark.parametrize("report", [Report.SUCCEEDED, Report.FAILED])
-def test_retention_catches_up_with_a_head_that_an_older_server_has_ended(tenant, report):
-    head, second = f.running(tenant, **K), f.submit(tenant, **K)
-    f.set_columns(head, sequence_key=None)  # That server does not read the column.
-    f.finish(head, report)
-    f.set_columns(head, **K)
-    assert any("is stuck" in finding.text for finding in checks.run_check("sequences"))
-    recheck_sequences()
-    prune("sequences")
-    assert "resource keys" in idle_loops(with_sequences=False) - idle_loops()
-    recheck_sequences()
-    assert drain(tenant) == ([second] if report is Report.SUCCEEDED else [])
 
 
 @pytest.mark.parametrize(

@@ -48,16 +48,12 @@ def test_success_erases_every_quotation_and_the_key_still_deduplicates(tenant):
         f.accept(tenant, key="k", retry=f.SAFE_AT_ONCE, payload=SECRET)
 
 
-@pytest.mark.parametrize("on_older_node", [False, True])
-def test_a_failed_task_is_erased_with_its_replay(tenant, on_older_node):
+def test_a_failed_task_is_erased_with_its_replay(tenant):
     failed = f.id_of(f.in_state(tenant, TaskState.FAILED, **SENSITIVE))
     replays.replay(tenant.principal, failed, key="undone")
     replays.undo(tenant.principal, failed, actor=SYSTEM)
     assert kept() == {failed}
     replay = replays.replay(tenant.principal, failed, key="again").task_id
-    if on_older_node:
-        f.set_columns(replay, is_sensitive=None)
-        Erasure.objects.filter(pk=replay).delete()
     f.finish(f.run_one(tenant))
     kept()
     assert not kept() and not Erasure.objects.exists()

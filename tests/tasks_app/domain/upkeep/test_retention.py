@@ -56,7 +56,6 @@ def test_periods_are_those_of_the_settings(database: None, settings: Any) -> Non
         "task logs": 7,
         "bursts": 0,
         "unique keys": 0,
-        "sequences": 0,
         "joined calls": 30,
         "deleted plans": 90,
     }

@@ -151,8 +151,7 @@ class RetryMode(models.TextChoices):
 
     NEVER = "NEVER", "Never"
     SAFE = "SAFE", "Safe"  # The task is safe to repeat, even after a lost lease.
-    # Only when the task asks for it. It is stored as NEVER with a flag, so that a server of an earlier release does not
-    # take the task for safe to repeat.
+    # Only when the task asks for it. It is stored as NEVER with a flag.
     ON_REQUEST = "ON_REQUEST", "On request"
 
 

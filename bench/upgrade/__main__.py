@@ -1,8 +1,7 @@
-"""Migrates a release's database with many tasks while that release's node serves a client and a worker.
+"""Stops a release's node, and migrates its database with many tasks.
 
-Reports the duration of each migration, the longest gaps between accepted tasks and between finished tasks, and errors.
-Then it starts a node of the current code alongside the old one, and checks that both finish tasks. Exits with status 1
-if there was an error. Logs are written to var/logs.
+Reports the duration of each migration, and errors. Then it starts a node of the current code, and checks that it
+finishes tasks. Exits with status 1 if there was an error. Logs are written to var/logs.
 """
 
 import argparse

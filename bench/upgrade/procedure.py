@@ -1,6 +1,5 @@
-"""The steps of the benchmark: install the release, migrate under load, and run both versions together."""
+"""The steps of the benchmark: run the release, stop it, migrate, and run the current code."""
 
-import itertools
 import json
 import re
 import sys
@@ -20,8 +19,7 @@ from tests.support.databases import connect
 from tools.node import Node, bootstrap_command, manage
 from tools.steps import LOGS, ROOT, StepFailed, emptied
 
-BASELINE_SECONDS = 10.0
-RUNS_MIN = 50  # by each worker, before a phase counts as under way
+RUNS_MIN = 50  # by each worker, before its node stops
 WAIT_SECONDS_MAX = 300.0
 HELP = "python -m bench.upgrade --help"
 LOG = LOGS / "upgrade-commands.txt"
@@ -63,22 +61,18 @@ def run(url: str, release: str, tasks: int) -> Counter[str]:
         print(f"Release {release} with {tasks:,} tasks, on {connection.get_server_info()}", flush=True)
 
         with old.node() as old_node, Load(old.name, old_node.url, old.checkout, credentials) as old_load:
-            phases = _migrate(new, old_load)
-            with new.node() as new_node, Load(new.name, new_node.url, new.checkout, credentials) as new_load:
-                _run_together(old_load, new_load)
-                _wait("the queue was not drained", lambda: _unfinished(cursor, queue_id) == 0)
+            _serve(old_load, cursor, queue_id)
+        _migrate(new)
+        with new.node() as new_node, Load(new.name, new_node.url, new.checkout, credentials) as new_load:
+            _serve(new_load, cursor, queue_id)
 
-        cursor.execute("SELECT state, attempts, finished_at FROM orbit_task WHERE queue_id = %s", [queue_id])
+        cursor.execute("SELECT state, attempts FROM orbit_task WHERE queue_id = %s", [queue_id])
         rows = cursor.fetchall()
-    finished_at = [microseconds / 1e6 for _, _, microseconds in rows]
-    for phase, (begin, end) in phases.items():
-        accepted, finished = (_longest_gap(times, begin, end) for times in (old_load.accepted_at, finished_at))
-        print(f"Longest gap {phase}: {accepted:.2f} s between accepted tasks, {finished:.2f} s between finished tasks")
 
     errors = old_load.errors + new_load.errors + _logged_problems(old_node) + _logged_problems(new_node)
     errors.update(
         f"a task is {state} after {attempts} attempts"
-        for state, attempts, _ in rows
+        for state, attempts in rows
         if (state, attempts) != ("SUCCEEDED", 1)
     )
     if missing := max(0, len(old_load.accepted_at) + len(new_load.accepted_at) - len(rows)):
@@ -97,26 +91,18 @@ def _install(old: Version, cursor: Any, credentials: Path, tasks: int) -> str:
     return str(tenant["queues"][QUEUE])
 
 
-def _migrate(new: Version, load: Load) -> dict[str, tuple[float, float]]:
-    """Runs `migrate` after a period without it. Returns when each of the two phases began and ended."""
-    _wait("the old worker ran no tasks", lambda: load.runs() >= RUNS_MIN)
-    baseline_at = time.time()
-    time.sleep(BASELINE_SECONDS)
-    began_at = time.time()
+def _serve(load: Load, cursor: Any, queue_id: str) -> None:
+    _wait("a worker ran no tasks", lambda: load.runs() >= RUNS_MIN)
+    load.stop_client()
+    _wait("the queue was not drained", lambda: _unfinished(cursor, queue_id) == 0)
+
+
+def _migrate(new: Version) -> None:
+    began_at = time.monotonic()
     output = new.manage("migrate", "--verbosity=2", "--no-color")
-    ended_at = time.time()
     for name, seconds in re.findall(r"Applying (\S+)\.\.\. OK \(([\d.]+)s\)", output):
         print(f"  {name}: {float(seconds):.2f} s")
-    print(f"migrate took {ended_at - began_at:.1f} s, including startup", flush=True)
-    return {"before migrate": (baseline_at, began_at), "during migrate": (began_at, ended_at)}
-
-
-def _run_together(old: Load, new: Load) -> None:
-    before = old.runs()
-    _wait("a node finished no tasks after migrate", lambda: min(old.runs() - before, new.runs()) >= RUNS_MIN)
-    old.stop_client()
-    new.stop_client()
-    print(f"After migrate, the old node's worker ran {old.runs() - before} tasks, and the new node's ran {new.runs()}")
+    print(f"migrate took {time.monotonic() - began_at:.1f} s, including startup", flush=True)
 
 
 def _unfinished(cursor: Any, queue_id: str) -> int:
@@ -131,13 +117,6 @@ def _wait(failure: str, condition: Callable[[], bool]) -> None:
         if time.monotonic() > deadline:
             raise StepFailed(f"{failure} within {WAIT_SECONDS_MAX:.0f} s", next_command="ls var/logs/upgrade-*")
         time.sleep(0.2)
-
-
-def _longest_gap(times: list[float], begin: float, end: float) -> float:
-    """The longest time between two neighbors, among the gaps that overlap the period."""
-    return max(
-        later - earlier for earlier, later in itertools.pairwise(sorted(times)) if later > begin and earlier < end
-    )
 
 
 def _logged_problems(node: Node) -> Counter[str]:

@@ -23,11 +23,7 @@ class BulkVerb(models.TextChoices):
 
     @property
     def step_column(self) -> str:
-        """Returns the name of the column that holds the time of the next batch.
-
-        Servers before 1.8.0 run any operation that has a `run_at`, but do not know RUN_NOW. That verb therefore uses
-        `step_at`, which they ignore.
-        """
+        """Returns the name of the column that holds the time of the next batch."""
         return "step_at" if self is BulkVerb.RUN_NOW else "run_at"
 
 

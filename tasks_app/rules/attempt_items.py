@@ -221,8 +221,7 @@ class FinishItem(Item):
     next: AttemptRef | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # set if `next` is to start in the same transaction as this finish
     connection_id: str = ""  # the connection whose slot this frees; a claim in the same transaction may refill it
-    # Whether the task asked for a retry. Under the mode ON_REQUEST, it gets one only then. This is not in the digest,
-    # because a worker omits it if it resends the report to an old server.
+    # Whether the task asked for a retry. Under the mode ON_REQUEST, it gets one only then. Stored digests lack it.
     retry_requested: bool = False
     # If the task is in a sequence, its queue. The finish may make the next task ready, so a claim should look there.
     successor_queue_id: str = ""
@@ -246,7 +245,7 @@ class FinishItem(Item):
         must compute it in the same way.
         """
         error: tuple[str | None, ...] = (None, None, None)
-        # A worker resends a wait to an older server without its error, so the error of a wait must not count.
+        # The stored digest of a wait does not include its error.
         if self.error is not None and self.wait is None:
             error = (self.error.code, self.error.message, self.error.details)
         content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]

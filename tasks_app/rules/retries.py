@@ -43,8 +43,8 @@ NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0
 def mode_of(retry_mode: str, retry_on_request: bool | None) -> str:
     """Returns the mode of a stored task, from its two columns.
 
-    ON_REQUEST is stored as NEVER with a flag. Code that reads only `retry_mode`, including a server of an earlier
-    release, therefore never takes such a task for safe to repeat.
+    ON_REQUEST is stored as NEVER with a flag. Code that reads only `retry_mode` therefore never takes such a task for
+    safe to repeat.
     """
     return RetryMode.ON_REQUEST if retry_on_request else retry_mode
 

@@ -6,7 +6,7 @@ from orbit_project.serving.idle_poll import idle_loops
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk, bulk_runner
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import BulkOperation, BulkVerb
+from tasks_app.models import BulkVerb
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
 from tests.admin.world import BOSS, World, detail, send, text, url
@@ -60,15 +60,6 @@ def test_an_operation_in_parts_is_stored_once_and_can_be_stopped(world: World, o
     assert "bulk operations" not in idle_loops()
     assert "3 of 3 made due" in text(finished(operator, address))
     assert len(operator.get(url("bulkoperation_changelist")).context["cl"].result_list) == 1
-
-
-def test_the_queries_of_older_nodes_do_not_find_the_operation(world: World, operator):
-    world.ready(delay_ms=HOUR_MS)
-    address = kept(operator, EVERYTHING)
-    for change in ({"stop": ""}, {}, {}):
-        assert not BulkOperation.objects.filter(run_at__isnull=False).exists()
-        assert not BulkOperation.objects.exclude(form_key__contains=":").exists()
-        operator.post(address, change)
 
 
 @pytest.mark.each_engine

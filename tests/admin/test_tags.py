@@ -11,7 +11,7 @@ from tasks_app.admin.lists import paging, search
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.reports import tag_counts
-from tasks_app.models import Task, TaskTag
+from tasks_app.models import Task
 from tasks_app.states import TaskState
 from tests.admin.world import TASKS, World, detail, send
 from tests.support.admin.bulk import confirmation, kept, run_operations
@@ -78,8 +78,7 @@ def totals(client, query: str) -> dict[str, str | None]:
     return {str(tab.label): tab.total for tab in client.get(TASKS + query).context["tabs"]}
 
 
-@pytest.mark.parametrize("is_outdated", [False, True], ids=["current rows", "rows of an older server"])
-def test_each_tab_counts_the_tasks_of_a_tag_that_it_lists(world: World, viewer, operator, is_outdated: bool):
+def test_each_tab_counts_the_tasks_of_a_tag_that_it_lists(world: World, viewer, operator):
     world.failed(tags=("other",))
     send(operator, "task.dismiss", world.failed(tags=(TAG,)))
     snooze(world.started(tags=(TAG,)))
@@ -87,8 +86,6 @@ def test_each_tab_counts_the_tasks_of_a_tag_that_it_lists(world: World, viewer, 
         f.in_state(world.tenant, state, tags=(TAG, "other"))
     foreign = World(make_tenant()).ready(tags=(TAG,))
     rights.restrict_to_applications(viewer.user.pk, "v", frozenset({world.tenant.application_id}), actor=SYSTEM)
-    if is_outdated:
-        TaskTag.objects.update(final_state="", handler_ref=0)
 
     for tab in viewer.get(f"{TASKS}{TAGGED}&state__exact=FAILED").context["tabs"]:
         assert tab.total == str(len(found(viewer, tab.address))) != "0", tab.label

@@ -13,7 +13,7 @@ def test_a_retried_migration_keeps_its_number_and_does_not_wait_for_itself(monke
     pre_migrate = ModelSignal()
     monkeypatch.setattr(orbit_embedded, "pre_migrate", pre_migrate)
     monkeypatch.setattr("sys.stdin", theirs)
-    parent = orbit_embedded.Parent(os.getppid(), shows_progress=True)
+    parent = orbit_embedded.Parent(os.getppid())
     step = orbit_embedded.UninterruptedMigrate(parent).migration_progress_callback
 
     with ours, theirs, parent._channel:

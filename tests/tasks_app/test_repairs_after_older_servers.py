@@ -98,7 +98,7 @@ def test_sequences_continue_or_halt_after_their_heads_have_ended(tenant, report)
     migrate()
     recheck_sequences()
 
-    assert f.claim_ids(tenant, limit=5) == (seconds if report is Report.SUCCEEDED else [])
+    assert sorted(f.claim_ids(tenant, limit=5)) == (seconds if report is Report.SUCCEEDED else [])
     assert list(checks.run_check("sequences")) == []
 
 

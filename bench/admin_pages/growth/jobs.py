@@ -18,7 +18,6 @@ from orbit_project.serving import maintenance
 from tasks_app.domain.recovery import detection
 from tasks_app.domain.upkeep import observation
 from tasks_app.models import Namespace, Node
-from tests.support.domain.servers import register_node
 
 # The unfinished work of the example week grows with its size.
 LEFT_OUT = {
@@ -41,7 +40,6 @@ def cases() -> Iterator[Case]:
     yield Case("Startup: first heartbeat and recovery", lifecycle.recover_first)
     yield Case("Startup: detecting a restore", partial(detection.has_lost, "f" * 32))
 
-    older_server = register_node("1.8.0")
     own_loops = [maintenance.counting(), maintenance.folding(owner.incarnation), maintenance.ranking()]
     if connection.vendor == "postgresql":
         own_loops.append(maintenance.bookmarking())
@@ -49,7 +47,7 @@ def cases() -> Iterator[Case]:
         if loop.name not in LEFT_OUT:
             _catch_up(loop._work)
             yield Case(f"Job: {loop.name}", partial(_without_answer, loop._work))
-    Node.objects.filter(pk__in=[older_server, owner.node_id]).delete()
+    Node.objects.filter(pk=owner.node_id).delete()
 
     for kind, find in observation.ATTENTION_KINDS.items():
         if kind not in _BACKLOG_KINDS:

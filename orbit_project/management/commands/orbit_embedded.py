@@ -7,8 +7,7 @@ namespace, and serves until the parent disconnects or dies.
 Two kinds of database need special care. A *copy* was duplicated from another database, and would run the original's
 tasks again unless it is confirmed first. A *restored* database comes from a backup, and lacks recent tasks.
 
-The node's standard input is a socket, on which the parent first sends one line of JSON, called `setup` below. A parent
-of an older release omits the keys that it does not know. Several keys say which of the node's lines it understands.
+The node's standard input is a socket, on which the parent first sends one line of JSON, called `setup` below.
 
     restart     whether an earlier node of this parent has been ready
     listener    the file descriptor of the listening socket
@@ -18,12 +17,9 @@ of an older release omits the keys that it does not know. Several keys say which
     bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
     login_keys  the keys with which the project signs its users' requests to the admin site
     site_url    the default of ORBIT_SITE_URL; only a path if the project does not know its host
-    reports     whether the parent understands the lines `alive` and `database`
-    progress    whether the parent understands the lines `migrating` and `migrated`
-    old_keys    the secret keys that are being replaced; present if the parent understands the line `copy`
+    old_keys    with `tenant`: the secret keys that are being replaced
     burst       whether the project's worker runs only briefly; the node then does its due maintenance before it stops
-    last_sent   the id of the newest task in the outbox, if the parent understands the line `restored`
-    obstacles   whether the parent understands the lines `obstacle` and `restored-copy`
+    last_sent   with `tenant`: the id of the newest task that the outbox has sent
 
 The node sends these lines:
 
@@ -104,13 +100,10 @@ class Command(BaseCommand):
         if not line:
             return  # The parent has already stopped.
         setup = json.loads(line)
-        parent = Parent(
-            setup["parent"], shows_progress=setup.get("progress", False), is_burst=setup.get("burst", False)
-        )
+        parent = Parent(setup["parent"], is_burst=setup.get("burst", False))
         threading.Thread(target=parent.watch, name="orbit-parent", daemon=True).start()
-        if setup.get("reports"):
-            threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
-        with _explaining_failure(parent, is_restart=setup.get("restart", False)):
+        threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
+        with _explaining_failure(parent, is_restart=setup["restart"]):
             call_command(UninterruptedMigrate(parent), verbosity=0, interactive=False)
             guard = _wait_for_admission(parent, setup)
             with parent.uninterrupted:
@@ -141,9 +134,6 @@ def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
     Returns the guard against running on an unconfirmed copy, for the caller to install.
     """
     is_production = "tenant" in setup
-    understands_copy = "old_keys" in setup
-    understands_obstacles = setup.get("obstacles")
-    understands_database = setup.get("reports")
 
     # With `adopts`, the database gets the fingerprint by which its copies are detected. A development database gets
     # none, so that developers can copy their folder.
@@ -152,22 +142,19 @@ def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
     is_copy = guard.is_copy()
     is_restored = bool(setup.get("last_sent")) and has_lost(setup["last_sent"])
     # Obstacles are reported before the database's id, or the project would record a database that it cannot use.
-    obstacles = _obstacles(setup, is_copy=is_copy)
-    if obstacles and not understands_obstacles:
-        raise CommandError("\n".join(obstacles))
-    for obstacle in obstacles:
+    for obstacle in _obstacles(setup, is_copy=is_copy):
         parent.report_obstacle(obstacle)
     if is_copy:
-        if not understands_copy:
+        if not is_production:  # Only a production parent can confirm a copy.
             raise CommandError(
                 f"the database is a copy; to use it, run `manage.py orbit_server orbit_confirm_copy {own_id}`"
             )
-        kind = "restored-copy" if is_restored and understands_obstacles else "copy"
+        kind = "restored-copy" if is_restored else "copy"
         parent.wait_for_admission(f"{kind} {own_id}")
         guard.confirm(own_id)
     elif is_restored:
         parent.wait_for_admission(f"restored {own_id}")
-    elif understands_database:
+    else:
         parent.wait_for_admission(f"database {own_id}")
     with as_command_errors():
         guard.require_original()  # A copy that was confirmed above now counts as the original.
@@ -224,10 +211,7 @@ def _set_up(setup: dict[str, Any]) -> None:
 
 
 def _trust_project(setup: dict[str, Any]) -> None:
-    """Adds the project's login keys and its default site URL to `settings.ORBIT`.
-
-    The keys are not in the environment, because an older server would refuse to start with an unknown setting.
-    """
+    """Adds the project's login keys and its default site URL to `settings.ORBIT`."""
     if "tenant" in setup:
         names = [setup["tenant"]["application"]]
     else:
@@ -247,12 +231,11 @@ class Parent:
     waits for that lock. With `is_burst`, the node is short-lived, and does its due maintenance before it stops.
     """
 
-    def __init__(self, pid: int, *, shows_progress: bool, is_burst: bool = False) -> None:
+    def __init__(self, pid: int, *, is_burst: bool = False) -> None:
         self.uninterrupted = threading.Lock()
         self.has_disconnected = False
         self._pid = pid
         self._is_burst = is_burst
-        self._shows_progress = shows_progress
         self._admitted = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None  # set once the node serves
         self._channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
@@ -266,8 +249,7 @@ class Parent:
         self._send(f"obstacle {json.dumps(obstacle)}")
 
     def report_progress(self, line: str) -> None:
-        if self._shows_progress:
-            self._send(line)
+        self._send(line)
 
     def report_ready(self) -> None:
         self._loop = asyncio.get_running_loop()

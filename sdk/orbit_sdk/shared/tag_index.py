@@ -15,11 +15,7 @@ from typing import Any, NamedTuple
 Query = tuple[str, Sequence[Any]]  # SQL, or a part of it, and its parameters
 Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
 
-# The defaults of the columns `final_state` and `handler_ref` (a number that stands for the handler's name). A server
-# before 1.10.0 never changes them, so a row with a default may belong to a task of any state or handler. Every search
-# therefore reads those rows too.
-NOT_ENDED = ""
-UNKNOWN_HANDLER = 0
+NOT_ENDED = ""  # the `final_state` of an unfinished task
 FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
 
@@ -92,7 +88,7 @@ class TagIndex:
         can_seek_each_handler = 0 < len(wanted.handler_refs) <= HANDLERS_MAX
         if not can_seek_each_handler:  # Any handler is wanted, or there are too many for a seek each.
             return [self._seek(wanted, "tag_by_state", in_state)]
-        handler_refs = sorted({UNKNOWN_HANDLER, *wanted.handler_refs})
+        handler_refs = sorted(set(wanted.handler_refs))
         return [self._seek(wanted, "tag_by_handler", f"{in_state} AND g.handler_ref = {ref:d}") for ref in handler_refs]
 
     def _few_in_unfinished_states(self, wanted: Wanted) -> list[str] | None:

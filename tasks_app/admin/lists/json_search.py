@@ -74,8 +74,8 @@ def payload_contains(text: str) -> Q:
     If a Celery message may hide arguments, only its headers are searched. They have the caller's own description of the
     arguments, which pages show instead.
     """
-    # `chord_unlock` is excluded, because in release 1.6.0 its headers quote the arguments of the chord's body, which
-    # may be hidden.
+    # `chord_unlock` is excluded, because in the form that 1.6.0 stored, its headers quote the arguments of the chord's
+    # body, which may be hidden.
     in_headers = json_contains("payload__celery_headers", text) & ~Q(payload__contains='"task":"celery.chord_unlock"')
     return json_contains("payload", text) & (HAS_SHOWN_PAYLOAD | Q(in_headers, is_sensitive=None))
 

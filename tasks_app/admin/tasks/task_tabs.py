@@ -95,7 +95,7 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
     # An entry is one thing that the handler did, such as a sleep. `first` and `last` are the step records that began
     # and ended it.
     # Real steps are left out, because their events have the right labels. `awaited_signals` would only help to tell a
-    # signal wait from a sleep in the records of release 1.0.0.
+    # signal wait from a sleep in the records that 1.0.0 stored.
     entries_by_record = {
         record.name: entry
         for entry in step_records.entries(task, awaited_signals=[])

@@ -1,8 +1,7 @@
 """Signed page cursors, valid only for the list and the filters that they were issued for.
 
 A cursor has a *position*, which says where the next page starts, and a hash of its *binding*. The binding is a list of
-JSON values that identifies the list: its name, the namespace and the filters. Servers of different releases accept each
-other's cursors only while they build equal bindings.
+JSON values that identifies the list: its name, the namespace and the filters.
 """
 
 import contextlib
@@ -29,14 +28,6 @@ class _Utf8Json:
 
     def loads(self, data: bytes) -> Any:
         return json.loads(data)
-
-
-def tag_binding(tag: str | None) -> list[list[str]]:
-    """Returns what the filter `tag` adds to a binding.
-
-    An unused filter adds nothing, so that servers of releases without tags accept the same cursors.
-    """
-    return [] if tag is None else [["tag", tag]]
 
 
 def sign_cursor(binding: Sequence[Any], position: Any) -> str:

@@ -58,10 +58,10 @@ class TasksCancel(Endpoint):
         binding = self._binding(task_filter, cancel.scope, is_dry_run=is_dry_run)
         cursor = fields.string("cursor")
         if cursor is None:
-            created_to, after = self._begin_run(task_filter, cancel, is_dry_run=is_dry_run), None
+            created_to, start = self._begin_run(task_filter, cancel, is_dry_run=is_dry_run), Position()
         else:
-            created_to, after = unsign_cursor(cursor, binding)
-        start = Position.decode(after)  # None decodes to the start of the run.
+            created_to, values = unsign_cursor(cursor, binding)
+            start = Position(*values)
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
             done = Cancellations()  # empty, so the counts of canceled tasks below are 0
@@ -72,7 +72,7 @@ class TasksCancel(Endpoint):
                 self.principal, task_filter, cancel, start, is_over=lambda: time.monotonic() >= ends_at
             )
             matched = len(done.outcomes)
-        next_cursor = None if position is None else sign_cursor(binding, [created_to, position.encode(task_filter)])
+        next_cursor = None if position is None else sign_cursor(binding, [created_to, position])
         return self.respond(
             {
                 "matched": matched,
@@ -101,18 +101,8 @@ class TasksCancel(Endpoint):
         """Returns the values that a cursor is signed for. A request with other values cannot use the cursor.
 
         They include `is_dry_run`, because a real run that continued from a dry run's cursor would skip tasks.
-
-        During an upgrade, a server of 1.9.0 may get the next request. It accepts the cursor only if it builds the same
-        list, so a filter that it does not know must appear only if it is set.
         """
-        *filters, tag, _in_sequence = astuple(task_filter)  # This route has no filter by sequence.
-        if tag is not None:
-            filters.append(tag)
-        # The scopes TASK and CHILDREN appear as False and True, as they do in earlier releases.
-        descendants: str | bool = scope is Scope.CHILDREN
-        if scope is Scope.TREE:
-            descendants = "tree"
-        return ["cancel", self.principal.namespace_id, *filters, descendants, is_dry_run]
+        return ["cancel", self.principal.namespace_id, *astuple(task_filter), scope.name, is_dry_run]
 
 
 def _scope(fields: Fields) -> Scope:

@@ -1,7 +1,5 @@
 """Reads the headers in which a relay says when the tasks of a batch were enqueued.
 
-They are not part of the body, because servers of earlier releases refuse unknown fields.
-
 A task may wait in an outbox before Orbit accepts it. Its delay and deadline count from its enqueue time, unless
 `Orbit-From-Acceptance` exempts the task.
 """

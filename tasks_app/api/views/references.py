@@ -16,10 +16,6 @@ from tasks_app.errors import IdempotencyConflict, NotFound
 
 View = TypeVar("View", bound=Endpoint)
 
-# SDKs with this user agent look up the ID of a Django result after its outbox entry was deleted. They expect 404, and
-# would reject a response for another ID as unverifiable.
-_SDK_WITHOUT_REFERENCES = "orbit-sdk/1.0.0 (python)"
-
 
 def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> Callable[..., HttpResponse]:
     """Runs the method again with the task's ID if it was refused because `task_id` is a reference.
@@ -34,8 +30,6 @@ def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> C
         except (NotFound, IdempotencyConflict):
             # A repeated signal or replay that names the task by its reference causes a conflict instead of NotFound,
             # because the idempotency record of the first request has the task's own ID.
-            if request.headers.get("User-Agent") == _SDK_WITHOUT_REFERENCES:
-                raise
             found = references.resolve(view.principal.namespace_id, task_id)
             if found is None:
                 raise

@@ -12,7 +12,7 @@ from rest_framework.request import Request
 from tasks_app import limits
 from tasks_app.api.description.openapi import Returns, operation
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
-from tasks_app.api.requests.cursors import sign_cursor, tag_binding, unsign_cursor
+from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.views.cancel_views import name_filter
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import TaskEndpoint
@@ -83,12 +83,8 @@ class TasksRunNow(Endpoint):
         )
 
     def _binding(self, criteria: run_now.Criteria, *, is_dry_run: bool) -> list[object]:
-        """Returns the values that a cursor is signed for. A request with other values cannot use the cursor.
-
-        `tag` is added only if it is set, so that servers of releases without tags build the same list.
-        """
-        *filters, tag = astuple(criteria)  # `tag` is the last field of `Criteria`.
-        return ["run-now", self.principal.namespace_id, *filters, is_dry_run, *tag_binding(tag)]
+        """Returns the values that a cursor is signed for. A request with other values cannot use the cursor."""
+        return ["run-now", self.principal.namespace_id, *astuple(criteria), is_dry_run]
 
 
 def _as_of(fields: Fields) -> int:

@@ -20,6 +20,7 @@ builds the responses, and `@operation` describes each method in the OpenAPI docu
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import astuple, replace
 from functools import partial
 from typing import Any, Final
 
@@ -33,7 +34,6 @@ from tasks_app.api.description.schema_components.common import PRIORITY, STATE
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.requests import long_polling
 from tasks_app.api.requests.context import CLIENT_GONE, header_once, header_values
-from tasks_app.api.requests.cursors import tag_binding
 from tasks_app.api.requests.query import Query
 from tasks_app.api.responses import visibility
 from tasks_app.api.responses.documents import (
@@ -470,22 +470,8 @@ def _filter(query: Query) -> TaskFilter:
 
 
 def _list_binding(namespace_id: str, filters: TaskFilter) -> list[object]:
-    """Returns the values that the task list's cursors are signed for, so that they are valid only for these filters.
-
-    Newer filters appear only if they are set. Servers of earlier releases then build the same list, and accept the same
-    cursors.
-    """
-    # The first value identifies the list: the parent's ID for a list of children, and otherwise "tasks".
-    binding: list[object] = [
-        filters.parent_task_id or "tasks", namespace_id, filters.queue_id,
-        [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
-        filters.created_from, filters.created_to, filters.dead, *tag_binding(filters.tag),
-    ]  # fmt: skip
-    if filters.fairness_key is not None:
-        binding.append(filters.fairness_key)
-    if filters.in_sequence is not None:
-        binding.append(["sequence", filters.in_sequence])
-    return binding
+    """Returns the values that the task list's cursors are signed for, which ties them to these filters."""
+    return ["tasks", namespace_id, *astuple(replace(filters, with_results=False))]
 
 
 def _verdict(fields: Fields) -> reconciliation.Verdict:

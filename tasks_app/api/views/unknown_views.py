@@ -9,7 +9,6 @@ from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Parameter, Returns, operation
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
-from tasks_app.api.requests.cursors import tag_binding
 from tasks_app.api.responses.documents import Document
 from tasks_app.domain.tasks.unknown import bulk_reconciliation, incidents
 from tasks_app.domain.tasks.unknown.incidents import UnknownTask
@@ -62,7 +61,7 @@ class UnknownTasks(Endpoint):
             return tasks[:limit], last_id
 
         # A cursor is signed for these values, so it is valid only with the same filters.
-        binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, *tag_binding(tag)]
+        binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, tag]
         return self.respond_with_page(binding, read, _document)
 
 

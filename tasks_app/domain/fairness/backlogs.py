@@ -15,8 +15,8 @@ When the ledger writes a transaction that has changed a key, it calls `recompute
 Under the queue's lock, each transaction sees the tasks of all earlier ones. Limits are therefore exact, and a row is
 never deleted while its group has a claimable task.
 
-Changes that affect only the order may come later (`deferred.py`). A row left stale by a crash or by an older release is
-corrected by the next submit for its key, or by maintenance.
+Changes that affect only the order may come later (`deferred.py`). A row left stale by a crash is corrected by the next
+submit for its key, or by maintenance.
 """
 
 from collections import defaultdict

@@ -61,7 +61,7 @@ SELECTED_MAX: Final = 100_000
 PART_MAX: Final = 5000  # tasks in one part
 BATCH_MAX: Final = 50  # results are stored after at most this many tasks
 PART_SEPARATOR: Final = ":"
-FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"  # Only RUN_NOW numbers its first part (`_create_parts`).
+FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"  # 1.8.0 to 1.10.0 stored it on the first part of a RUN_NOW.
 RIGHTS: Final = {
     BulkVerb.REPLAY: Right.REPLAY_MANY,
     BulkVerb.DISMISS: Right.DISMISS_MANY,
@@ -203,16 +203,14 @@ def _operator_columns(operator: Operator) -> dict[str, str | None]:
 def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
     """Stores the selection in rows of up to `PART_MAX` tasks, and returns the ID of the first.
 
-    Servers before 1.8.0 do not know the action RUN_NOW, and must not see such an operation. They list only the rows
-    whose key has no number, so for RUN_NOW the first part is numbered too.
+    The key of each later part ends in its number.
     """
     now, part_ids = to_datetime(tx.now_us), []
     for number, start in enumerate(range(0, len(items), PART_MAX)):
         selection = items[start : start + PART_MAX]
-        is_numbered = number > 0 or columns["verb"] is BulkVerb.RUN_NOW
         part = BulkOperation.objects.create(
             bulk_id=ids.new_id(tx.now_us),
-            form_key=f"{key}{PART_SEPARATOR}{number:04}" if is_numbered else key,
+            form_key=f"{key}{PART_SEPARATOR}{number:04}" if number else key,
             selection=json.dumps(selection),
             results="{}",
             selected=len(selection),

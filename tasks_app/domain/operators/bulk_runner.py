@@ -1,8 +1,7 @@
 """Runs bulk operations in short steps, taking turns among them.
 
 An operation's *step column* has the time of its next step, and is NULL once it is stopped or complete. That column is
-`run_at` for most verbs. Servers before 1.8.0 run every operation with a `run_at` but do not know RUN_NOW, so that verb
-uses `step_at`.
+`step_at` for RUN_NOW, and `run_at` for the other verbs.
 
 A server leases an operation for one step by moving that time ahead. If the server dies, another continues when the
 lease ends. At the end of its step, the server updates the row only if the column still has the time that it set. So a

@@ -33,7 +33,7 @@ _KIND: Final = (
     f"(SELECT CASE WHEN t.lane = {Lane.BACK_OFF.value} THEN '{_RETRYING}' WHEN t.attention = 'DEAD' THEN '{_DEAD}'"
     " ELSE t.state END FROM orbit_task t WHERE t.task_id = g.task_id)"
 )
-_STATE_OF_KIND: Final = {_RETRYING: TaskState.SCHEDULED, _DEAD: TaskState.FAILED}
+_STATE_OF_KIND: Final = {_RETRYING: TaskState.SCHEDULED}
 
 
 class Count(NamedTuple):
@@ -73,9 +73,7 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     in_state = Counter({state.value: by_final_state[state] for state in FINAL_STATES})
     for final_state, kind, count in inspection_counts:
         by_kind[kind] += count
-        # The index has not given the state of these tasks. That state can even be a final one, because a server before
-        # 1.10.0 does not update the index when a task ends.
-        if final_state == NOT_ENDED:
+        if final_state == NOT_ENDED:  # The index does not tell the unfinished states apart.
             in_state[_STATE_OF_KIND.get(kind, kind)] += count
 
     def is_minimum(state: TaskState) -> bool:

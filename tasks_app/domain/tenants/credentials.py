@@ -360,7 +360,7 @@ def revoke_credential(tx: Tx, credential_id: str, *, actor: Actor, reason: str |
 def derived_credentials(namespace_id: str) -> QuerySet[Credential]:
     """The credentials whose tokens a Django project derives from its secret keys."""
     named = Credential.objects.filter(namespace_id=namespace_id, name=DERIVED_NAME)
-    # Earlier releases could rotate a derived credential. Its successor has the same name, but a random token.
+    # A stored derived credential may have been rotated. Its successor has the same name, but a random token.
     successors = named.exclude(rotated_to=None).values("rotated_to")
     return named.exclude(pk__in=successors)
 

@@ -42,7 +42,7 @@ def objection_to_outbox(application: str, namespace: str, outbox: ProjectOutbox,
 
 
 def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[str]) -> bool:
-    # Servers of earlier releases record no outbox. The namespace then belongs to another project if this one has never
+    # A stored namespace may have no record of an outbox. It then belongs to another project if this one has never
     # used it, and it has derived credentials of which none matches this project's tokens.
     if row.outbox is None:
         known = set(derived_credentials(row.pk).values_list("token_digest", flat=True))

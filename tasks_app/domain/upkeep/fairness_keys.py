@@ -9,8 +9,8 @@
 Claims read the backlog rows (`KeyBacklog`, see `fairness/backlogs.py`) to choose a fairness key. A row says that the
 key has claimable tasks in one `Group`: a lane, a handler and a tier. The row also has the key's *share*, which is its
 reserved and running tasks divided by its weight. The rows can go wrong in three ways. A row outlasts its tasks, for
-example when they begin to wait for a resource key. A node crashes before it has written a share. Or an older release
-changes the tasks, and adds no row.
+example when they begin to wait for a resource key. A node crashes before it has written a share. Or the stored tasks
+have no row, because they were changed outside the ledger.
 """
 
 import time

@@ -180,9 +180,7 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
 
     After a failure they include `wait_ms`, the time until the retry: a back-off, or `Retry-After` if that is longer.
     """
-    stored = asdict(delivery)
-    del stored["retry_after_ms"]  # during a rolling upgrade, older nodes cannot read an entry with unknown members
-    recent = json.dumps([stored, *json.loads(hook.recent)][:RECENT_MAX])
+    recent = json.dumps([asdict(delivery), *json.loads(hook.recent)][:RECENT_MAX])
     if delivery.is_taken:
         return {"position": position, "recent": recent, "failures": 0, "failing_since": None}
     failures = hook.failures + 1

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk.version import USER_AGENT
 from tasks_app.domain.tasks.records import references
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
@@ -120,10 +119,3 @@ def test_a_request_with_a_task_id_needs_no_lookup(caller: Caller, task_id: str, 
     monkeypatch.delattr(references, "resolve")
 
     assert "resolved" not in caller.get(f"/v1/tasks/{task_id}").expect(200).data
-
-
-@pytest.mark.parametrize(("user_agent", "status"), [("orbit-sdk/1.0.0 (python)", 404), (USER_AGENT, 200)])
-def test_only_an_sdk_that_understands_references_gets_the_task(caller: Caller, user_agent: str, status: int) -> None:
-    task_in(caller.tenant, TaskState.READY)
-
-    assert caller.get(PATH, headers={"User-Agent": user_agent}).status == status

@@ -1,10 +1,12 @@
 """Tags through the API: submitting, inheriting, filtering and pruning."""
 
+import json
 from dataclasses import replace
 
 import pytest
 from django.db import connection
 
+from tasks_app.domain.tasks.cancels.standing_cancels import Criteria
 from tasks_app.domain.tasks.queries import id_search, task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.submission import submission
@@ -176,3 +178,9 @@ def test_ready_tasks_of_a_tag_add_no_work_for_its_running_ones(tenant, monkeypat
         f.execute("ANALYZE orbit_task_tag")
 
     assert_not_more(work_of_list(tenant, [running], states=[TaskState.RUNNING]), few)
+
+
+def test_a_standing_cancel_that_1_10_0_stored_keeps_its_tag():
+    stored = json.dumps({"handler": "h", "fairness_key": ["key", "a"]})
+
+    assert Criteria.decode(stored) == Criteria(handler="h", fairness_key="key", tag="a")

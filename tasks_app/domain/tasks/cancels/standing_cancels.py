@@ -49,20 +49,13 @@ class Criteria(NamedTuple):
         )
 
     def encode(self) -> str:
-        """Returns the criteria as JSON for the database. A tag is stored as a pair with the fairness key.
-
-        Servers before 1.9.0 would fail on a member named `tag`. For them the pair matches no task, which is right,
-        because they accept no tagged tasks.
-        """
-        members = self._asdict()
-        if members.pop("tag") is not None:
-            members["fairness_key"] = [self.fairness_key, self.tag]
-        return json.dumps(members)
+        """Returns the criteria as JSON for the database."""
+        return json.dumps(self._asdict())
 
     @classmethod
     def decode(cls, text: str) -> Self:
         members = json.loads(text)
-        if isinstance(members.get("fairness_key"), list):
+        if isinstance(members.get("fairness_key"), list):  # 1.9.0 and 1.10.0 stored a tag in a pair with this key.
             members["fairness_key"], members["tag"] = members["fairness_key"]
         return cls(**members)
 

@@ -8,10 +8,9 @@ Each request handles one page, and stops early once `is_over()` says that its ti
 a `Position`, which says where in which pass to continue. `workflows/trees.py` cancels the tasks of a page.
 """
 
-import json
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple
 
 from django.db.models import Exists, OuterRef, Q
 
@@ -36,7 +35,6 @@ from tasks_app.states import EventType, TaskState
 PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
 TRANSACTION_TASKS_MAX: Final = 50
-_SEPARATOR: Final = "~"
 # The first pass reports no result for these tasks, because the second finds them again. UNFINISHED means that the time
 # ran out.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
@@ -51,25 +49,6 @@ class Position(NamedTuple):
     deferred_since: int | None = None  # the time at which the first page that needs a second pass began
     is_second_pass: bool = False
     deferred_after: str | None = None  # the second pass begins after this task; None for the very start
-
-    def encode(self, wanted: TaskFilter) -> str | None:
-        """Returns the position for a cursor.
-
-        Servers before 1.10.0 make one pass, and compare this text with task IDs. It therefore begins with an ID that
-        precedes every task that is left.
-        """
-        if self.deferred_since is None:
-            return self.after
-        before_all = ("0" if wanted.parent_task_id is None else "f") * 32  # Children come newest first.
-        done_until = self.after if self.is_second_pass else self.deferred_after
-        return f"{done_until or before_all}{_SEPARATOR}{json.dumps(self)}"
-
-    @classmethod
-    def decode(cls, text: str | None) -> Self:
-        _, separator, values = (text or "").partition(_SEPARATOR)
-        if not separator:
-            return cls(after=text)
-        return cls(*json.loads(values))
 
 
 def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tuple[int, Position | None]:

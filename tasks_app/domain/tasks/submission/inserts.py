@@ -283,7 +283,7 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
         "fencing_token": submission.fencing_token,
         "yields": 0,
         "yieldable": True,
-        # ON_REQUEST is stored as NEVER with a flag, so that an older server never takes the task for safe to repeat.
+        # ON_REQUEST is stored as NEVER with a flag (`retries.mode_of`).
         "retry_mode": RetryMode.NEVER if is_on_request else retry.mode,
         "retry_on_request": is_on_request or None,
         "max_attempts": retry.max_attempts,

@@ -28,6 +28,6 @@ def find(tx: Tx, after: Any, cutoff: int, size: int) -> Found:
 def delete(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
     """Deletes the spans, given as (length, beginning), from both tables. Returns the number of `Throughput` rows."""
     for span, at in spans:
-        # A server of an older release prunes only `Throughput`, so earlier spans may be left in `RunTally`.
+        # `RunTally` may have stored spans that are gone from `Throughput`.
         RunTally.objects.filter(span_seconds=span, began_at__lte=at).delete()
     return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)

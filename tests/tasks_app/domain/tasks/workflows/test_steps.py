@@ -10,6 +10,7 @@ from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import steps
+from tasks_app.domain.tasks.workflows.inheritance import Edits, Records
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
@@ -259,6 +260,13 @@ def test_a_replay_inherits_the_completed_steps_by_default(tenant: Tenant, taken:
     if taken:
         _, started = next_attempt(tenant)
         assert started.steps == (RecordedStep("price", False, "5"),)
+
+
+@pytest.mark.parametrize(("edits", "kept"), [(Edits(), 1), (Edits(payload="2"), 0)])
+def test_an_edited_replay_may_publish_other_children_in_its_branches(running: Offer, edits: Edits, kept: int):
+    f.step(running, f"child {'a' * 16} of a branch", DONE, '"mail"')
+
+    assert len(Records(running.task.task_id).inherited(edits)) == kept
 
 
 def test_steps_leave_the_revision_alone_and_have_an_event_each(running: Offer):

@@ -6,7 +6,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import connection
 from django.db.backends.utils import CursorWrapper
 from django.db.models.signals import post_delete
@@ -120,30 +119,6 @@ def test_a_batch_in_either_order_does_not_read_the_backlog(send: SendBatch, stal
     write_backlog(fairness_keys=3)
 
     assert_reads_few_rows(lambda: [send() for _ in relay.ORDERS])
-
-    assert sent() == 32 * len(relay.ORDERS)
-
-
-@pytest.mark.parametrize("migration", ["0001", "0003"])
-def test_a_node_does_not_read_the_backlog_of_an_earlier_release(node: Outbox, migration: str) -> None:
-    empty_the_tables()
-    call_command("migrate", "orbit_outbox", migration, verbosity=0)
-    insert = (
-        f"INSERT INTO {TABLE} (`key`, key_digest, request, state, attempts, next_attempt_at, task_id, error_code,"
-        " error_message, created_at, updated_at) VALUES "
-    )
-    request = outbox.encode_request(SubmitTask("work", "h", None))
-    moment = "UTC_TIMESTAMP()"
-    rows = [
-        f"('k{n}', '{n}', '{request}', 'PENDING', 0, {moment}, '', '', '', {moment}, {moment})" for n in range(BACKLOG)
-    ]
-    try:
-        execute(f"ALTER TABLE {TABLE} STATS_AUTO_RECALC = 0", insert + ", ".join(rows[:3]), f"ANALYZE TABLE {TABLE}")
-        execute(insert + ", ".join(rows[3:]))
-        assert_reads_few_rows(lambda: [node.send() for _ in relay.ORDERS])
-    finally:
-        execute(f"ALTER TABLE {TABLE} STATS_AUTO_RECALC = DEFAULT")
-        call_command("migrate", "orbit_outbox", verbosity=0)
 
     assert sent() == 32 * len(relay.ORDERS)
 

@@ -7,7 +7,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import connection
 from django.db.backends.utils import CursorWrapper
 from django.utils import timezone
@@ -432,27 +431,6 @@ def test_a_batch_does_not_step_through_a_flood(relays: Relays, monkeypatch: pyte
     relays.send(4)
 
     assert max(thousands) < 10
-
-
-def test_a_node_polls_an_earlier_schema_at_no_extra_cost_and_notices_the_migration(
-    transactional_db: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    relays = node_relays(monkeypatch)
-    send = relays.new()
-    outbox.add("earlier", SubmitTask("work", "h", "earlier"))
-    call_command("migrate", "orbit_outbox", "0005", verbosity=0)
-    try:
-        send()
-        with outbox_statements() as idle:
-            send()
-    finally:
-        call_command("migrate", "orbit_outbox", verbosity=0)
-    debounced("old", "new")
-
-    send()
-
-    assert len(idle) <= 2
-    assert (entry("old").error_code, relays.waiting()) == ("CANCELED", ["earlier", "new"])
 
 
 def test_a_queue_that_is_deleted_during_a_round_is_created_again(transactional_db, monkeypatch) -> None:

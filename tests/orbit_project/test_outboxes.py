@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
 
@@ -116,27 +116,9 @@ def test_sent_entries_are_deleted_when_the_sdk_would(node: Outbox, monkeypatch: 
 
 
 @pytest.mark.database
-def test_a_project_is_served_while_a_migration_builds_the_index_for_priorities(node: Outbox) -> None:
+def test_a_project_that_has_not_migrated_since_the_last_release_is_served(node: Outbox) -> None:
     write("k")
-    (urgent,) = [index for index in OutboxEntry._meta.indexes if index.name == node_relay.URGENT_INDEX]
-    call_command("migrate", "orbit_outbox", "0003", verbosity=0)
-    with connection.schema_editor() as editor:
-        editor.remove_index(OutboxEntry, urgent)
-    try:
-        node.send()
-    finally:
-        with connection.schema_editor() as editor:
-            editor.add_index(OutboxEntry, urgent)
-        call_command("migrate", "orbit_outbox", verbosity=0)
-
-    assert keys("SENT") == {"k"}
-
-
-@pytest.mark.database
-@pytest.mark.parametrize("migration", ["0001", "0002"])
-def test_a_project_on_an_earlier_release_is_served(node: Outbox, migration: str) -> None:
-    write("k")
-    call_command("migrate", "orbit_outbox", migration, verbosity=0)
+    call_command("migrate", "orbit_outbox", "0017", verbosity=0)
     try:
         node.send()
     finally:

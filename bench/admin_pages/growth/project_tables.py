@@ -30,7 +30,6 @@ def cases() -> Iterator[Case]:
     if not Delivery.objects.filter(queue="history").exists():
         _add_history()
     table = OutboxTable("default", "")
-    yield Case("The relay's search for old refusals", table.reopener.reopen)
     yield Case("The relay's first poll", lambda: OutboxTable("default", "").find_work(1).has_erasures)
     yield Case("The relay's poll", lambda: table.find_work(1).has_erasures)
     yield Case("The relay's look ahead", lambda: table.may_have_work_within(1) in (True, False))

@@ -105,7 +105,9 @@ class Commands:
                 apply_change(principal, change)
             except OrbitError as error:
                 refusal = error.code, error.message
-                if isinstance(error, _PERMANENT) and not too_old.is_too_old(*refusal):
+                if too_old.is_too_old(*refusal):
+                    _log.warning("The schedule %s has to wait: %s", change.name, too_old.explanation(error.message))
+                elif isinstance(error, _PERMANENT):
                     _log.error("The change of the schedule %s was refused: %s: %s", change.name, *refusal)
                     commands.record_refusal(self._project, change.id, *refusal)
                 else:
@@ -171,7 +173,7 @@ class _Delivery(RoundDelivery[None]):
         code, message = error.code, error.message
         if self.needs_upgrade(error):
             code, message = too_old.CODE, too_old.explanation(message)
-            _log.warning("The %s for the task %s is %s", command.action, command.reference, message)
+            _log.warning("The %s for the task %s has to wait: %s", command.action, command.reference, message)
         self.postpone(command, delay, code, message)
 
     def _submit_placeholder(self, key: str, request: str) -> str:

@@ -2,7 +2,7 @@
 
 The rules in `tasks_app.shared.outbox` choose which entries a batch sends: they take turns among fairness keys, pick one
 entry of each debounce group, and keep sequences in order. They read and write the table only through a `Table`, and
-`EntryTable` is the server's. It needs the columns and indexes of the SDK's migration 0006.
+`EntryTable` is the server's.
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,32 +21,29 @@ _MAIN_DESTINATION: Final = ""  # the value of the column `destination` for the p
 
 
 class Entry(NamedTuple):
-    """A row of the outbox. The fields with defaults are columns that older releases of the SDK lack."""
+    """The columns of an entry that the relay needs."""
 
     id: int
     key: str  # the idempotency key
     request: str  # the submission, as JSON
     attempts: int  # at sending it
     created_at: datetime  # in UTC, but naive
-    burst: str | None = None  # identifies its debounce group
-    traceparent: str | None = None
-    fairness_hash: int = 0  # identifies its queue and fairness key
+    burst: str | None  # identifies its debounce group
+    traceparent: str | None
+    fairness_hash: int  # identifies its queue and fairness key
 
 
 class Database(Protocol):
     """The project's database. `relay.Outbox` implements this.
 
-    `entry_columns` are the fields of `Entry` that the table has. `timestamp` returns the time `seconds` from now as an
-    SQL parameter, and `by_index` returns the table's name with a hint to use the index `name`.
+    `timestamp` returns the time `seconds` from now as an SQL parameter, and `by_index` returns the table's name with a
+    hint to use the index `name`.
     """
 
     @property
     def connection(self) -> BaseDatabaseWrapper: ...
 
     def execute(self, statement: str, *values: Any) -> list[Any]: ...
-
-    @property
-    def entry_columns(self) -> Sequence[str]: ...
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp: ...
 
@@ -65,12 +62,11 @@ class EntryTable(Table[Entry]):
         """Read the entries with these IDs, and leave out any that are no longer pending."""
         if not ids:
             return []
-        names = self._database.entry_columns
-        columns = ", ".join(map(self._database.quoted, names))
+        columns = ", ".join(map(self._database.quoted, Entry._fields))
         table = self._database.by_index("PRIMARY")
         placeholders = ", ".join(["%s"] * len(ids))
         rows = self._database.execute(f"SELECT state, {columns} FROM {table} WHERE id IN ({placeholders})", *ids)
-        return [Entry(**dict(zip(names, row, strict=True))) for state, *row in rows if state == "PENDING"]
+        return [Entry._make(row) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
         """Return `(ID, fairness hash, is due)` for the pending entries whose hash is above `after`, in hash order."""

@@ -9,11 +9,10 @@ becomes SENT, or REFUSED after a permanent error. An error is not permanent if t
 the entry (`too_old`), because an upgrade will end it.
 
 The table belongs to `orbit_sdk.contrib.django`, whose own relay follows the same rules
-(docs/internals/decisions/two-relays.md). The project may use any release of the SDK, and may migrate at any moment. So
-the relay keeps detecting which of the SDK's migrations the database has (`Schema`), and uses only what exists.
+(docs/internals/decisions/two-relays.md). The server is upgraded before the project migrates, so this relay uses only
+the columns and indexes that the last release has too.
 """
 
-import enum
 import itertools
 import time
 from collections.abc import Iterator, Sequence
@@ -23,7 +22,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from django.conf import settings
-from django.db import Error as DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import ConnectionHandler
 
@@ -61,15 +59,8 @@ from tasks_app.shared.outbox.exports import ExportedEntry
 from tasks_app.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from tasks_app.shared.outbox.pruning import Pruner, SentEntry, sent_query
 from tasks_app.shared.outbox.sequences import Sequences
-from tasks_app.shared.outbox.statements import (
-    BURST_INDEX,
-    Changes,
-    by_index,
-    delete,
-    delete_tags_and_places,
-)
+from tasks_app.shared.outbox.statements import Changes, by_index, delete, delete_tags_and_places
 from tasks_app.shared.outbox.superseded_scan import SupersededScan
-from tasks_app.shared.outbox.table import COMMAND_TABLE
 from tasks_app.shared.outbox.table import ENTRY_TABLE as TABLE
 from tasks_app.states import NOT_STARTED
 from tasks_app.wire.trace_context import read_traceparent
@@ -81,9 +72,10 @@ WARNING_SECONDS: Final = 60.0  # between two warnings about postponed entries
 PRUNE_SECONDS: Final = 600.0
 PRUNE_ENTRIES: Final = 500
 EXPORT_ENTRIES: Final = 500
-DUE_INDEX: Final = "orbit_outbox_due"  # from migration 0001
-URGENT_INDEX: Final = "orbit_outbox_urgent"  # from migration 0003
+DUE_INDEX: Final = "orbit_outbox_due"
+URGENT_INDEX: Final = "orbit_outbox_urgent"
 _MAIN_DESTINATION: Final = ""  # the value of the column `destination` for the project's main `TASKS` alias
+_IS_MAIN: Final = "destination = ''"
 BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
 BY_AGE: Final = "next_attempt_at, id"
 # The sort orders of successive batches. Every fourth batch takes the oldest entries, so that none starves.
@@ -97,16 +89,6 @@ _PERMANENT: Final = (
     IdempotencyConflict,
     FailedPrecondition,
 )
-
-
-class Schema(enum.IntEnum):
-    """The last of the SDK's migrations that is known to be applied to a project's database."""
-
-    FIRST = 1
-    DESTINATION_COLUMNS = 2  # 0003 has added its columns, but not yet its index
-    DESTINATIONS = 3
-    COMMANDS = 4  # the table of commands
-    KEYS = 6  # fairness keys and debounce groups
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -125,7 +107,7 @@ def loop_for(config: OutboxConfig, load: Load = UNLOADED) -> Loop:
 def _base_of(config: OutboxConfig) -> Path:
     """Return the directory at which a relative SQLite path starts.
 
-    Earlier releases always started at BASE_DIR, so a database that exists there stays in use.
+    A database that exists under BASE_DIR stays in use, so that none of its entries is left behind.
     """
     base: Path = settings.BASE_DIR if (settings.BASE_DIR / config.database.name).is_file() else settings.DATA_DIR
     return base
@@ -150,15 +132,11 @@ class Outbox:
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
         self._warn_at = 0.0
-        self._schema = Schema.FIRST
-        self.entry_columns: list[str] = []  # for `EntryTable`: the fields of `Entry` that the table has
         self._commands = Commands(self, self._principal)
         self._table = EntryTable(self)
         self._rotation = KeyRotation(self._table)  # shares full batches among queues and fairness keys
         self._bursts = Bursts(self._table, self._read_newer_task)  # picks each debounce group's entry to send
         self._sequences = Sequences(self._table, lambda: self.connection)  # sends each sequence's entries in order
-        # If an older relay has refused entries or commands that it did not understand, this makes them pending again.
-        self._reopener = too_old.Reopener(lambda: self.connection, _MAIN_DESTINATION)
         self._superseded = SupersededScan(self.execute, self._adapted)  # finds old entries that debouncing replaced
         # The pruner deletes sent entries in two ways. An entry goes early if `generated_keys.release` says that Orbit
         # no longer needs its idempotency key. Every other entry goes at a greater age, through `_expire`.
@@ -172,25 +150,18 @@ class Outbox:
         """
         # Django does not manage this connection, because it is not in DATABASES.
         self.connection.close_if_unusable_or_obsolete()
-        try:
-            return self._send(was_woken=was_woken)
-        except DatabaseError:
-            self._schema = Schema.FIRST  # A migration may have been reversed.
-            raise
+        return self._send(was_woken=was_woken)
 
     def export(self) -> Iterator[ExportedEntry]:
         """Yield the sent and pending entries, for a recovery."""
         try:
-            # A table without the column is from an old SDK, and gets the hash 0.
-            hash_column = "fairness_hash" if self._has_index(KEY_INDEX) else "0"
             statement = (
-                f"SELECT id, {self.quoted('key')}, request, task_id, created_at, {hash_column}"
-                f" FROM {self.by_index('PRIMARY')} WHERE id > %s"
-                f" AND (state <> 'REFUSED' OR {too_old.ENTRY_AWAITS_UPGRADE})"
+                f"SELECT id, {self.quoted('key')}, request, task_id, created_at, fairness_hash"
+                f" FROM {self.by_index('PRIMARY')} WHERE id > %s AND state <> 'REFUSED' AND {_IS_MAIN}"
+                f" ORDER BY id LIMIT {EXPORT_ENTRIES}"
             )
-            destination_filter = "AND destination = ''" if self._has_destinations() else ""
             last_id = 0
-            while rows := self.execute(f"{statement} {destination_filter} ORDER BY id LIMIT {EXPORT_ENTRIES}", last_id):
+            while rows := self.execute(statement, last_id):
                 for _, key, request, task_id, created_at, fairness_hash in rows:
                     enqueued_at = created_at.replace(tzinfo=UTC).isoformat()
                     yield ExportedEntry(key, request, task_id, enqueued_at, counts_from_acceptance(fairness_hash))
@@ -200,22 +171,17 @@ class Outbox:
 
     def _send(self, *, was_woken: bool) -> bool:
         """Run one round: submit a batch of entries, deliver commands, and prune. Return whether there may be more."""
-        self._detect_migrations()
-        if self._schema >= Schema.COMMANDS and self._reopener.is_due:
-            self._reopener.has_key_index = self._schema is Schema.KEYS
-            self._reopener.reopen()
-        order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
-        entries = self._due(self._destination_filter, order)
+        entries = self._due(next(self._orders))
         # A sequence must be sent in order, so its entries in the batch are replaced with its oldest pending ones.
         # Entries that must wait until a cancel is delivered are left out.
-        sendable = self._sequences.choose(entries) if self._schema is Schema.KEYS else entries
+        sendable = self._sequences.choose(entries)
         # Only one entry of each debounce group is sent now. `choice.waiting` lists the groups that also have a newer
         # entry. `followers` returns those newer entries once the first ones have been sent.
         choice = self._bursts.choose(sendable)
         unsent = self._submit(choice.entries)
         self._rotation.put_back(unsent)  # The fairness keys of unsent entries keep their turn.
         self._submit(self._bursts.followers(choice))
-        had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
+        had_commands = self._commands.deliver_due()
         has_more_to_prune = self._prune_if_due()
 
         read_all = len(entries) < ENTRIES
@@ -225,41 +191,21 @@ class Outbox:
         may_have_more_entries = bool(entries) and not can_wait_for_wakeup
         return has_more_to_prune or had_commands or may_have_more_entries
 
-    def _due(self, destination_filter: str, order: str) -> list[Entry]:
-        """Return the next batch of due entries. If it is full, it is shared among the queues and fairness keys.
-
-        It also detects migration 0006 from the columns of the result, so that this needs no query in each round.
-        """
-        knows_keys = self._schema is Schema.KEYS
-        columns, rows = self._read_due_rows(destination_filter, order)
-        if not knows_keys and "burst" in columns and self._has_index(BURST_INDEX):
-            self._schema = Schema.KEYS
-            return self._due(destination_filter, order)
-        # Until migration 0006 is complete, `burst` is left out, so that no entry is treated as debounced.
-        self.entry_columns = [name for name in Entry._fields if name in columns and (knows_keys or name != "burst")]
-        entries = [Entry(**{name: row[name] for name in self.entry_columns}) for row in rows]
-        keys_compete = len(rows) == ENTRIES and rows[0]["keys_differ"]  # The batch is full, and several keys wait.
+    def _due(self, order: str) -> list[Entry]:
+        """Return the next batch of due entries. If it is full, it is shared among the queues and fairness keys."""
+        pending = f"WHERE state = 'PENDING' AND {_IS_MAIN}"
+        by_key = f"FROM {self.by_index(KEY_INDEX)} {pending}"
+        # This is the same in every row: whether the pending entries have more than one queue or fairness key.
+        keys_differ = f"(SELECT MIN(fairness_hash) {by_key}) < (SELECT MAX(fairness_hash) {by_key})"
+        columns = ", ".join(map(self.quoted, Entry._fields))
+        statement = (
+            f"SELECT {keys_differ}, {columns} FROM {self._table_for(order)} {pending} AND next_attempt_at <= %s"
+            f" ORDER BY {order} LIMIT {ENTRIES}"
+        )
+        rows = self.execute(statement, self.timestamp())
+        entries = [Entry._make(values) for _, *values in rows]
+        keys_compete = len(rows) == ENTRIES and rows[0][0]
         return self._rotation.share(entries) if keys_compete else entries
-
-    def _read_due_rows(self, destination_filter: str, order: str) -> tuple[list[str], list[dict[str, Any]]]:
-        """Return the names of all columns, and a batch of due rows.
-
-        The extra column `keys_differ` is the same in every row. It says whether the pending entries belong to more than
-        one queue or fairness key, which `fairness_hash` identifies.
-        """
-        pending = f"WHERE state = 'PENDING' {destination_filter}"
-        if self._schema is Schema.KEYS:
-            from_key_index = f"FROM {self.by_index(KEY_INDEX)} {pending}"
-            keys_differ = f"(SELECT MIN(fairness_hash) {from_key_index}) < (SELECT MAX(fairness_hash) {from_key_index})"
-        else:
-            keys_differ = "0"
-        table = self._table_for(order)
-        statement = f"SELECT *, {keys_differ} AS keys_differ FROM {table} {pending} AND next_attempt_at <= %s"
-        with self.connection.cursor() as cursor:
-            cursor.execute(f"{statement} ORDER BY {order} LIMIT {ENTRIES}", [self.timestamp()])
-            columns = [column[0] for column in cursor.description]
-            rows = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
-        return columns, rows
 
     def _table_for(self, order: str) -> str:
         """Return the table's name, with a hint for the indexes that have this sort order.
@@ -269,28 +215,7 @@ class Outbox:
         if self.connection.vendor == "sqlite":
             return self.by_index(URGENT_INDEX) if order == BY_PRIORITY else TABLE
         # Either index can be faster: most pending entries may be postponed, or belong to another destination.
-        return self.by_index(f"{DUE_INDEX}, {URGENT_INDEX}" if self._schema >= Schema.DESTINATIONS else DUE_INDEX)
-
-    def _has_index(self, name: str) -> bool:
-        """Whether the index exists. On MySQL, a migration's columns are visible while it still builds its indexes."""
-        database = self.connection
-        with database.cursor() as cursor:
-            return name in database.introspection.get_constraints(cursor, TABLE)
-
-    def _detect_migrations(self) -> None:
-        """Look for the SDK's next migration, which can be applied at any moment."""
-        if self._schema is Schema.FIRST and self._has_destinations():
-            self._schema = Schema.DESTINATION_COLUMNS
-        if self._schema is Schema.DESTINATION_COLUMNS and self._has_index(URGENT_INDEX):
-            self._schema = Schema.DESTINATIONS
-        if self._schema is Schema.DESTINATIONS and COMMAND_TABLE in self.connection.introspection.table_names():
-            self._schema = Schema.COMMANDS
-
-    def _has_destinations(self) -> bool:
-        """Whether the table has the columns of the SDK's migration 0003."""
-        with self.connection.cursor() as cursor:
-            cursor.execute(f"SELECT * FROM {TABLE} LIMIT 0")
-            return {"priority", "destination"} <= {column[0] for column in cursor.description}
+        return self.by_index(f"{DUE_INDEX}, {URGENT_INDEX}")
 
     def _prune_if_due(self) -> bool:
         """Delete some entries that are no longer needed. Return whether there may be more."""
@@ -304,41 +229,33 @@ class Outbox:
     def _expire(self, age: timedelta) -> bool:
         """Delete some entries that were sent or superseded more than `age` ago. Return whether there may be more."""
         cutoff = self.timestamp(seconds=-age.total_seconds())
-        destination_filter = self._destination_filter
         # `updated_at` is when the entry was sent. The condition on `next_attempt_at` only lets the query use the index.
         # It excludes nothing more, because an entry is sent no earlier than its `next_attempt_at`.
         age_condition = (
-            f"{destination_filter} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
+            f"AND {_IS_MAIN} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
         )
         table = self.by_index(DUE_INDEX)
         sent_rows = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {age_condition}", cutoff, cutoff)
-        ids_to_delete = [entry_id for (entry_id,) in sent_rows]
-        if self._schema is Schema.KEYS:
-            # A superseded entry is one that a newer entry of its debounce group replaced before it was sent. These are
-            # deleted first, because `Pruner` stops calling this method once no old sent entry is left.
-            superseded = self._superseded.expired(table, _MAIN_DESTINATION, datetime.now(UTC) - age, PRUNE_ENTRIES)
-            ids_to_delete = [*superseded, *ids_to_delete][:PRUNE_ENTRIES]
+        sent_ids = [entry_id for (entry_id,) in sent_rows]
+        # A superseded entry is one that a newer entry of its debounce group replaced before it was sent. These are
+        # deleted first, because `Pruner` stops calling this method once no old sent entry is left.
+        superseded = self._superseded.expired(table, _MAIN_DESTINATION, datetime.now(UTC) - age, PRUNE_ENTRIES)
+        ids_to_delete = [*superseded, *sent_ids][:PRUNE_ENTRIES]
         if ids_to_delete:
             self.delete(ids_to_delete)
-        if self._schema >= Schema.COMMANDS:
-            prune_refused(self, _MAIN_DESTINATION, cutoff)
+        prune_refused(self, _MAIN_DESTINATION, cutoff)
         return len(ids_to_delete) == PRUNE_ENTRIES
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
         """Return a page of the entries that were sent more than `age` ago, for the `Pruner`."""
         condition_and_order, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
         source = f"SELECT {', '.join(map(self.quoted, SentEntry._fields))} FROM {self.by_index(DUE_INDEX)}"
-        # `WHERE TRUE` is there because the filter is either empty or begins with AND.
-        rows = self.execute(f"{source} WHERE TRUE {self._destination_filter} AND {condition_and_order}", *values)
+        rows = self.execute(f"{source} WHERE {_IS_MAIN} AND {condition_and_order}", *values)
         return [SentEntry._make(row) for row in rows]
 
     def delete(self, ids: Sequence[int]) -> None:
         delete_tags_and_places(self.connection, ids)
         delete(self.connection, ids)
-
-    @property
-    def _destination_filter(self) -> str:
-        return "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
 
     def _submit(self, entries: list[Entry]) -> list[int]:
         """Submit the entries and record their outcomes. Return the IDs of those that got none, which stay due."""
@@ -378,8 +295,7 @@ class Outbox:
                 resolved = self._resolve_conflict(outcome, principal, queue_ids, submission.key, entry.request)
                 changes[entry.id] = self._changes(entry.id, entry.attempts, resolved)
 
-        # This writes `changes`. It also overwrites the refusal of an older relay that did not understand an entry.
-        too_old.record_outcomes(self.connection, changes)
+        self._table.update_pending(changes)
         self._sequences.remove_sent(changes)  # Deletes the sent entries' places in their sequences.
         return [entry.id for entry in entries if entry.id not in changes]
 

@@ -20,7 +20,7 @@ OptionalText: TypeAlias = "models.Field[str | None, str | None]"
 Timestamp: TypeAlias = "models.Field[datetime, datetime]"
 
 # Error codes of an entry that was canceled before it was sent. Such an entry has no state of its own, and is stored as
-# REFUSED, because relays of every release skip REFUSED entries.
+# REFUSED, which relays skip.
 CANCELING = "CANCELING"  # A relay may have sent the entry already. Delivering the cancel command will show that.
 CANCELED = "CANCELED"  # Orbit does not have the task. A superseded entry has this code too.
 CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whether Orbit has the task.
@@ -29,8 +29,7 @@ CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whethe
 class OutboxState(models.TextChoices):
     """An entry is PENDING until its outcome is known.
 
-    A REFUSED entry becomes PENDING again if someone resends it, or if it was refused only because a relay or
-    the server was too old for it (see `outbox/old_refusals.py`).
+    A REFUSED entry becomes PENDING again if someone resends it.
     """
 
     PENDING = "PENDING", "Pending"
@@ -121,7 +120,7 @@ class OutboxTag(models.Model):
 
     # A digest is stored instead of the tag, because the database's collation may ignore case.
     digest: Text = models.CharField(max_length=32, help_text="of the tag")
-    # Not a foreign key, because the relays of earlier releases delete entries without knowing this table.
+    # Not a foreign key, because a relay may have no grant on this table.
     entry_id: models.BigIntegerField[int, int] = models.BigIntegerField(db_index=True)
 
     objects: models.Manager[OutboxTag] = models.Manager()
@@ -146,7 +145,7 @@ class OutboxCommand(models.Model):
     """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row.
 
     The table also holds changes of schedules, and *erasures*: reminders to erase a sensitive entry's arguments once its
-    task has ended. Both wait in the state DEFERRED, which relays of earlier releases ignore.
+    task has ended. Both wait in the state DEFERRED, apart from the cancels and signals.
     """
 
     class Action(models.TextChoices):
@@ -154,7 +153,7 @@ class OutboxCommand(models.Model):
         SIGNAL = "SIGNAL", "Signal"
 
     reference: Text = models.CharField(max_length=32, db_index=True, help_text="the ID of the result")
-    # Not a foreign key: relays delete sent entries, and those of earlier releases do not know this table.
+    # Not a foreign key, because a command can outlive its entry.
     entry_id: models.BigIntegerField[int | None, int | None] = models.BigIntegerField(
         null=True, help_text="the task's outbox entry, if it had one"
     )

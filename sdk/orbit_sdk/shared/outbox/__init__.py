@@ -4,5 +4,5 @@ A relay reads a project's outbox and sends its entries and commands to Orbit. Ea
 for the `TASKS` alias that it is meant for, and a relay works on one destination. An entry is PENDING, SENT or REFUSED.
 Canceled and superseded entries are stored as REFUSED, with an error code that says so.
 
-Relays of different releases can work on one outbox at once, so a change here must be safe beside the earlier rules.
+During a deploy, the last release works on the same outbox, so a change here must be safe beside its rules.
 """

@@ -69,7 +69,7 @@ def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     the destination. `entries_by_id` is the table of entries with a hint for its primary key.
     """
     # `queue` reads the high bits of an entry's column `fairness_hash`, which identify its queue. It is NULL for a
-    # cancel whose task has no entry, and for an entry of an old SDK, whose hash lacks those bits. The COALESCE below
+    # cancel whose task has no entry, and for an entry from before 1.6, whose hash lacks those bits. The COALESCE below
     # makes such an unknown queue match every queue.
     queue = f"CASE WHEN fairness_hash >= {FIRST_WITH_QUEUE} THEN fairness_hash >> {KEY_BITS} END"
     # For each queue, this finds the time of the oldest due cancel, and that of the oldest postponed one. It reads only

@@ -95,7 +95,7 @@ class Delivery(ABC, Generic[TaskT]):
 
     def needs_upgrade(self, error: Exception) -> bool:
         """Return whether the cause of an error is that this relay or the server is too old."""
-        return too_old.is_too_old(*self._describe(error), too_old.COMMAND_REFUSALS)
+        return too_old.is_too_old(*self._describe(error))
 
     def postpone(self, command: Command, seconds: float | None, code: str, message: str) -> None:
         """Record a failure in all pending commands of this command's task, and make them due in `seconds`.

@@ -1,9 +1,9 @@
 """Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
 
 Until then, the command `orbit_recover` may need the arguments, to send the entry again after Orbit was restored from a
-backup. So each sensitive entry has an *erasure*: a reminder in the table of commands. Its state is DEFERRED, because
-the relays of earlier releases ignore that state. Whenever an erasure is due, a relay asks Orbit whether the task has
-ended. If so, it erases the arguments and deletes the erasure. If not, it checks again after a longer interval.
+backup. So each sensitive entry has an *erasure*: a reminder in the table of commands. Its state is DEFERRED, to keep it
+apart from the cancels and signals. Whenever an erasure is due, a relay asks Orbit whether the task has ended. If so,
+it erases the arguments and deletes the erasure. If not, it checks again after a longer interval.
 """
 
 import hashlib

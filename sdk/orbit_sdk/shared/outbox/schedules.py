@@ -1,7 +1,7 @@
 """Keeps the stored changes of each schedule in order, for any number of relays.
 
 A *change* sets or deletes a schedule, and waits in the outbox's table of commands until a relay sends it. Its state is
-DEFERRED (`STATE`), which older relays ignore.
+DEFERRED (`STATE`), which keeps it apart from the cancels and signals.
 
 If two relays sent the same change, the slower request could arrive after the schedule's next change, and undo it. So a
 relay claims a change before sending it, and the next change waits until the claimed one is delivered or refused.
@@ -16,6 +16,7 @@ import secrets
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from . import too_old
 from .erasures import DUE_ERASURES, ERASURES_PER_ROUND, STATE, Database
 from .table import COMMAND_TABLE
 
@@ -23,7 +24,7 @@ _log = logging.getLogger("orbit_sdk.outbox")
 ACTION = "SCHEDULE"
 CLAIM_SECONDS = 60.0
 WAIT_SECONDS = 1.0  # between two checks of a change that is behind another one
-# The known members of a change's payload. "latest" is only a mark for `too_old.py`, and the others are in `Change`.
+# The known members of a change's payload. Changes that 1.10.0 has stored can have "latest", which is ignored.
 _MEMBERS = {"latest", "deleted", "times", "request", "own_options"}
 
 
@@ -60,7 +61,8 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
             members = json.loads(payload)
             unknown = members.keys() - _MEMBERS
             if unknown:
-                _log.warning("The schedule %s waits for a newer relay: %s is not a known field", name, min(unknown))
+                advice = too_old.explanation(f"{min(unknown)}: {too_old.UNKNOWN_FIELD}")
+                _log.warning("The schedule %s has to wait: %s", name, advice)
                 continue
             own_options = members.get("own_options")
             yield Change(change_id, name, members["deleted"], members["times"], members["request"], own_options)

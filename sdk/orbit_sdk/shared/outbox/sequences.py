@@ -23,7 +23,6 @@ from .cancels import CancelWaits
 from .key_rotation import KEY_BITS
 from .statements import Changes, by_index, delete, id_list, member_of
 from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, EntryT, Table, Timestamp
-from .too_old import ENTRY_AWAITS_UPGRADE, reopen_entries
 
 _INDEX = "orbit_outbox_by_sequence"
 
@@ -40,7 +39,6 @@ class _Place(NamedTuple):
     # is dated in the future until the earlier callbacks have run, so it can become due at any moment.
     awaits_callback: bool
     is_cancel_due: bool | None  # whether the cancel of this entry is due; None unless it is being canceled
-    awaits_upgrade: bool  # An older relay has refused the entry because it has a field that was too new.
 
     @property
     def is_occupied(self) -> bool:
@@ -194,7 +192,7 @@ class Sequences(Generic[EntryT]):
     def _read_unsent(self, ids: Sequence[int]) -> dict[int, _Place]:
         """Read the unsent entries among these, by ID.
 
-        This also writes: it deletes the places of the other entries, and makes those that await an upgrade pending.
+        This also writes: it deletes the places of the other entries.
         """
         if not ids:
             return {}
@@ -205,17 +203,13 @@ class Sequences(Generic[EntryT]):
         )
         statement = (
             f"SELECT id, state, fairness_hash >> {KEY_BITS}, next_attempt_at, next_attempt_at <= %s, created_at > %s,"
-            f" CASE WHEN error_code = 'CANCELING' THEN ({is_cancel_due}) END, {ENTRY_AWAITS_UPGRADE}"
+            f" CASE WHEN error_code = 'CANCELING' THEN ({is_cancel_due}) END"
             f" FROM {by_index(self._connection(), 'PRIMARY')} WHERE id IN ({id_list(ids)})"
         )
         # The columns are the fields of `_Place`, in order. All three parameters are the current time.
         places = map(_Place._make, self._rows(statement, [self._table.timestamp()] * 3))
         unsent = {place.id: place for place in places if place.state != "SENT"}
         self._remove([entry_id for entry_id in ids if entry_id not in unsent])
-        ids_to_reopen = [place.id for place in unsent.values() if place.awaits_upgrade]
-        if ids_to_reopen:
-            reopen_entries(self._connection(), ids_to_reopen)
-            unsent |= {entry_id: unsent[entry_id]._replace(state="PENDING") for entry_id in ids_to_reopen}
         return unsent
 
     def _remove(self, ids: Sequence[int]) -> None:

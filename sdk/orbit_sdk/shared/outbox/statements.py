@@ -13,7 +13,7 @@ from typing import Any
 from .characters import with_storable_text
 from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, TAG_TABLE, BurstEntry
 
-BURST_INDEX = "orbit_outbox_burst"  # Migration 0006 creates it last, so its presence shows that 0006 is complete.
+BURST_INDEX = "orbit_outbox_burst"
 # An entry stays CANCELING even if Orbit refuses its cancel. It must then not delay its debounce group, so this also
 # requires a pending command.
 _IS_BEING_CANCELED = (

@@ -1,6 +1,6 @@
 """Defines the access to the outbox table that the other modules of this package need to choose the entries to send.
 
-Both the SDK's relay and the server read outboxes. Each implements `Table` for the schemas that it reads.
+Both the SDK's relay and the server read outboxes. Each implements `Table`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -39,7 +39,6 @@ from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.tracing import Trace
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.old_refusals import is_pending
 from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import Conflict, NotFound, PermissionDenied
@@ -163,7 +162,7 @@ class Settlement:
         """Settle a delivery whose outbox entry has not reached Orbit. End it if that was canceled or refused."""
         delivery = self._delivery
         # The entry has yet to be sent, or its cancel is not final yet.
-        if is_pending(entry) or entry.error_code == CANCELING:
+        if entry.state == OutboxState.PENDING or entry.error_code == CANCELING:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))

@@ -19,13 +19,12 @@ from orbit_sdk.app.sending import LegacyForm, Submission
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry
+from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import schedule_changes
 from orbit_sdk.contrib.django.outbox.batches import NewEntry, add_many
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
-from orbit_sdk.contrib.django.outbox.old_refusals import is_pending
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ApiError, InvalidRequest, NotFound, OrbitError
 from orbit_sdk.models.tasks import SubmitTask
@@ -209,7 +208,7 @@ def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
     if entry.superseded_by or entry.error_code == CANCELED:
         return TaskState.CANCELED
     # CANCELING marks an entry whose cancel no relay has delivered yet. Its task still counts as waiting.
-    if not is_pending(entry) and entry.error_code != CANCELING:
+    if entry.state != OutboxState.PENDING and entry.error_code != CANCELING:
         return None
     task = outbox.decode_request(entry.request)
     starts_later = task.available_at is not None and task.available_at > datetime.now(UTC)

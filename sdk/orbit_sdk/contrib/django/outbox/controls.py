@@ -15,7 +15,6 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
-from orbit_sdk.contrib.django.outbox.old_refusals import COMMAND_AWAITS_UPGRADE, is_refused
 from orbit_sdk.contrib.django.outbox.relay.command_relay import PERMANENT, CommandRelay, needs_upgrade
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
@@ -82,8 +81,7 @@ class OutboxControl:
 
     def refusals(self) -> list[Refusal]:
         """Return the task's cancels and signals that Orbit refused, oldest first."""
-        # A command that was refused only because a relay or the server was too old will be sent again.
-        refused = self._commands.filter(state=OutboxState.REFUSED).exclude(COMMAND_AWAITS_UPGRADE).order_by("id")
+        refused = self._commands.filter(state=OutboxState.REFUSED).order_by("id")
         return [Refusal(*row) for row in refused.values_list("action", "name", "error_code", "error_message")]
 
     @property
@@ -107,7 +105,7 @@ class OutboxControl:
 
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
         """Return the error that the signal is certain to get, if that is known without asking Orbit."""
-        if entry is not None and is_refused(entry):
+        if entry is not None and entry.state == OutboxState.REFUSED:
             message = f"the task cannot receive a signal: {entry.error_message}"
             return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
         # A signal cannot be sent again with another payload. Names are compared in Python, because the database's

@@ -10,8 +10,7 @@ The backend and the App handles call this module in the caller's transaction. It
 
 The state REFUSED does not always mean that Orbit has refused an entry for good. An entry that was canceled before it
 was sent has that state too. Its error code is CANCELING until a relay has delivered the cancel, and then CANCELED, or
-CANCEL_REFUSED if the relay lacked the permission. A REFUSED entry may also just wait for a newer relay or server, and
-`is_refused` is then false.
+CANCEL_REFUSED if the relay lacked the permission.
 
 The arguments `alias` and `using` name a database, and `backend` an alias in TASKS.
 """
@@ -32,7 +31,6 @@ from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
-from orbit_sdk.contrib.django.outbox.old_refusals import is_refused
 from orbit_sdk.contrib.django.outbox.places import add_places
 from orbit_sdk.contrib.django.outbox.tags import index_tags
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
@@ -49,7 +47,6 @@ from orbit_sdk.shared.outbox import erasures
 from orbit_sdk.shared.outbox.characters import escaped, is_character_error
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.too_old import CODE as TOO_OLD
-from orbit_sdk.shared.outbox.too_old import is_too_old
 from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
@@ -61,7 +58,7 @@ _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404
 _WAITS_FOR_BY_CODE = {
     "QUEUE_FULL": "room in its queue",
     "APPLICATION_FULL": "room in its application's quota",
-    TOO_OLD: "a newer relay or server",
+    TOO_OLD: "you to upgrade the server, and then the relay",
 }
 
 
@@ -155,7 +152,7 @@ def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
             entry_id=entry.pk,
             destination=entry.destination,
             action=erasures.ACTION,
-            state=erasures.STATE,  # DEFERRED, which the relays of earlier releases ignore
+            state=erasures.STATE,
             next_attempt_at=entry.created_at + timedelta(seconds=CHECK_SECONDS_MIN),
             created_at=entry.created_at,
         )
@@ -244,7 +241,7 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
     yield different_members(stored.request, encode_request(task), stored.destination)
     if definition is None:
         return
-    if is_refused(stored) and stored.error_code not in (CANCELING, CANCELED):
+    if stored.state == OutboxState.REFUSED and stored.error_code not in (CANCELING, CANCELED):
         # A deploy may have corrected the option for which Orbit refused the entry. The entry still has the old one
         # and will not run, so the caller must get a conflict.
         return
@@ -369,6 +366,14 @@ def with_reference(reference: str) -> QuerySet[OutboxEntry]:
     return OutboxEntry.objects.using(alias).filter(**has_prefix)
 
 
+def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
+    """Return the entries that are refused or canceled, without those that are superseded."""
+    refused = OutboxEntry.objects.using(alias).filter(state=OutboxState.REFUSED, destination=destination)
+    # A superseded entry has the lowest `fairness_hash`, BEFORE_ALL_KEYS, so that an index can skip it. One that was
+    # superseded before 1.10.0 lacks that hash, so `superseded_by` is tested too.
+    return refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None)
+
+
 def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:
     """Wait until the entry is sent. Return the Orbit task ID and the remainder of `timeout`, in seconds.
 
@@ -382,7 +387,7 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
             seconds_left = None if deadline is None else max(0.0, deadline - time.monotonic())
             return entry.task_id, seconds_left
         # CANCELING is not final: a relay may have been sending the entry when it was canceled.
-        if entry is not None and is_refused(entry) and entry.error_code != CANCELING:
+        if entry is not None and entry.state == OutboxState.REFUSED and entry.error_code != CANCELING:
             raise api_error(
                 code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message
             )
@@ -405,8 +410,6 @@ def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) 
     if code == CANCELING:  # The relay sends the cancel command instead of the entry, so the command has the error.
         pending = OutboxCommand.objects.using(database()).filter(reference=reference, state=OutboxState.PENDING)
         code = pending.order_by("id").values_list("error_code", flat=True).first()
-    if is_too_old(entry.error_code, entry.error_message):
-        code = TOO_OLD
     if code in _WAITS_FOR_BY_CODE:
         return WaitTimeout(reference, "in the outbox", seconds, held_back_by=code, waits_for=_WAITS_FOR_BY_CODE[code])
     return WaitTimeout(reference, "in the outbox", seconds, held_back_by="manage.py orbit")

@@ -1,9 +1,4 @@
-"""Stores the change of a schedule in the current transaction, as a command that a relay delivers.
-
-During an upgrade, a relay of 1.8.0 may refuse a change because it does not know tags or sequences. A newer relay then
-sends the change again, but must not do so if the schedule has been changed once more since. So such a change is marked
-as the schedule's latest, the next change removes the mark, and only a marked change is sent again.
-"""
+"""Stores the change of a schedule in the current transaction, as a command that a relay delivers."""
 
 import json
 
@@ -14,7 +9,6 @@ from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.shared.outbox import erasures, schedules
-from orbit_sdk.shared.outbox.too_old import LATEST_CHANGE
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 
@@ -31,28 +25,14 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
     members: dict[str, object] = {"deleted": change.deleted, "times": change.times, "request": request}
     if change.own_options is not None:
         members["own_options"] = change.own_options
-    payload = json.dumps(members)
-    if change.task is not None and (change.task.tags or change.task.sequence_key):
-        # The mark, LATEST_CHANGE, is the start of a JSON object with the extra member `"latest": true`.
-        payload = LATEST_CHANGE + payload.removeprefix("{")
-    _supersede_earlier(alias, destination, reference, change.name)
     OutboxCommand.objects.using(alias).create(
         reference=reference,
         destination=destination,
         action=schedules.ACTION,
-        state=erasures.STATE,  # DEFERRED, as for erasures, because relays of earlier releases ignore that state
+        state=erasures.STATE,
         name=change.name,
-        payload=payload,
+        payload=json.dumps(members),
         next_attempt_at=now,
         created_at=now,
     )
     wake_relay_on_commit(alias, destination)
-
-
-def _supersede_earlier(alias: str, destination: str, reference: str, plan_name: str) -> None:
-    """Remove the mark from the schedule's stored changes, so that resending one cannot undo the new change."""
-    entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
-    commands = OutboxCommand.objects.using(alias)
-    for earlier in commands.filter(reference=reference, name=plan_name, payload__startswith=LATEST_CHANGE):
-        if earlier.destination == destination:
-            commands.filter(pk=earlier.pk).update(payload="{" + earlier.payload.removeprefix(LATEST_CHANGE))

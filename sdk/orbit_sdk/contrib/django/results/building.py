@@ -288,7 +288,6 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
     if not entry.error_code:
         return
     from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState  # needs the app registry
-    from orbit_sdk.contrib.django.outbox.old_refusals import is_refused
 
     if entry.error_code == CANCELING:  # READY until a relay has made sure that the task did not start
         result.metadata.update(orbit_state="PENDING", cancel_requested=True)
@@ -302,14 +301,12 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
         return
     reason = f"{entry.error_code}: {entry.error_message}"
     result.metadata.update(refusal=reason)
-    if is_refused(entry):
+    if entry.state == OutboxState.REFUSED:
         text = f"Orbit refused the task: {reason}"
         if entry.error_code == "IDEMPOTENCY_CONFLICT":  # The ID is derived from the key, so both calls have it.
             text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"
         error = error_of_class(OrbitTaskFailed, text)
         update_result(result, status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
-    elif entry.state == OutboxState.REFUSED:  # It was refused only for lack of an upgrade, and will be resent.
-        result.metadata.update(orbit_state="PENDING")
 
 
 def read_state(result: OrbitTaskResult, row: Task) -> None:

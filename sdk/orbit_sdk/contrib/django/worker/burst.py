@@ -45,8 +45,7 @@ class BurstOutbox:
         # a canceled entry.
         unsent = entries.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
         is_deliverable = Q(~Exists(unsent.filter(pk=OuterRef("entry_id"))), state=OutboxState.PENDING)
-        # A waiting change of a schedule is not PENDING. It has the state DEFERRED, so that older relays ignore it. The
-        # commands that erase sensitive arguments do the same, and their module defines that state.
+        # A waiting change of a schedule has the state DEFERRED, like the commands that erase sensitive arguments.
         is_schedule_change = Q(state=erasures.STATE, action=schedules.ACTION)
         self._commands = OutboxCommand.objects.using(database()).filter(
             is_deliverable | is_schedule_change, destination=destination_of(alias)

@@ -18,8 +18,7 @@ from datetime import UTC, datetime, timedelta
 from django.db import router
 
 from orbit_sdk.contrib.django.models import CANCELING, FeedPosition, OutboxEntry
-from orbit_sdk.contrib.django.outbox.entries import database, decode_request
-from orbit_sdk.contrib.django.outbox.old_refusals import refused_entries
+from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.failures import WATCH_PERIOD

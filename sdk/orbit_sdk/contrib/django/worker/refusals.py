@@ -7,8 +7,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox.entries import database, decode_request
-from orbit_sdk.contrib.django.outbox.old_refusals import COMMAND_AWAITS_UPGRADE, refused_entries
+from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.outbox import schedules
 
@@ -24,8 +23,7 @@ class Refusals(NamedTuple):
 def find_refusals(destination: str) -> Refusals | None:
     """Summarize a destination's refused entries and commands for `admin_mail`. Return None if there are none."""
     refused = {"state": OutboxState.REFUSED, "destination": destination}
-    # A command that only an outdated server has refused waits for its upgrade, and is not reported.
-    commands = OutboxCommand.objects.using(database()).filter(**refused).exclude(COMMAND_AWAITS_UPGRADE)
+    commands = OutboxCommand.objects.using(database()).filter(**refused)
     changes = commands.filter(action=schedules.ACTION)
     commands = commands.exclude(action=schedules.ACTION)
     entries = refused_entries(database(), destination)

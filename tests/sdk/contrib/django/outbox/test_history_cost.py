@@ -8,7 +8,6 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import retry_all
-from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.server import identity
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
@@ -41,7 +40,7 @@ def add_entries(count: int, columns: dict) -> None:
 def test_periodic_searches_skip_the_history(columns: dict) -> None:
     failed = FailedEntries("")
     failed.watch(["h"])
-    searches = [OutboxTable("default", "").reopener.reopen, lambda: find_refusals(""), lambda: list(failed.new())]
+    searches = [lambda: find_refusals(""), lambda: list(failed.new())]
     searches.append(lambda: retry_all(OutboxEntry.objects.filter(destination="")))
     add_entries(1, columns)
     before = [work_of(search) for search in searches]

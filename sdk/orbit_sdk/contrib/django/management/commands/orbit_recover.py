@@ -26,12 +26,10 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from django.db import Error as DatabaseError
 from django.db import router
-from django.db.models import Q
 
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox.old_refusals import ENTRY_AWAITS_UPGRADE
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.installed import server_command, server_environment
 from orbit_sdk.contrib.django.server.models import NodeDatabase
@@ -149,9 +147,7 @@ def _export(path: Path, using: str, destination: str) -> None:
 
 
 def _entries(using: str, destination: str) -> Iterator[ExportedEntry]:
-    # An entry that was refused only until an upgrade will still be sent, so it counts as pending.
-    is_sent_or_pending = ~Q(state=OutboxState.REFUSED) | ENTRY_AWAITS_UPGRADE
-    entries = OutboxEntry.objects.using(using).filter(is_sent_or_pending, destination=destination)
+    entries = OutboxEntry.objects.using(using).filter(destination=destination).exclude(state=OutboxState.REFUSED)
     last_id = 0
     while page := list(entries.filter(pk__gt=last_id).order_by("pk")[:PAGE_ENTRIES]):
         for entry in page:

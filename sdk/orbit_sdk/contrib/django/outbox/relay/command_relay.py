@@ -68,7 +68,7 @@ def _refusal_of(error: OrbitError) -> tuple[str, str]:
 
 def needs_upgrade(error: OrbitError) -> bool:
     """Return whether a command was refused only because the relay or the server is too old for it."""
-    return too_old.is_too_old(*_refusal_of(error), too_old.COMMAND_REFUSALS)
+    return too_old.is_too_old(*_refusal_of(error))
 
 
 class CommandRelay(RoundDelivery[Task]):
@@ -112,7 +112,8 @@ class CommandRelay(RoundDelivery[Task]):
             except PERMANENT as error:
                 # A missing permission is not recorded as an outage here, which would delay the relay's other work.
                 if isinstance(error, PermissionDenied) or self.needs_upgrade(error):
-                    _log.warning("The schedule %s waits for a permission or an upgrade: %s", change.name, error)
+                    reason = too_old.explanation(_refusal_of(error)[1]) if self.needs_upgrade(error) else error
+                    _log.warning("The schedule %s has to wait: %s", change.name, reason)
                     outcomes[OutboxState.PENDING] += 1
                     continue
                 _log.error("Orbit refused the change of the schedule %s: %s: %s", change.name, *_refusal_of(error))
@@ -161,7 +162,7 @@ class CommandRelay(RoundDelivery[Task]):
         message = str(error)
         if self.needs_upgrade(error):
             code, message = too_old.CODE, too_old.explanation(_refusal_of(error)[1])
-            _log.warning("The %s for the task %s is %s", command.action, command.reference, message)
+            _log.warning("The %s for the task %s has to wait: %s", command.action, command.reference, message)
         is_outage = self._outage.explains(error, attempts)
         self.postpone(command, None if is_outage else delay, code, message)  # Without a delay, the command stays due.
 

@@ -7,9 +7,9 @@ which reaches only a relay on the same machine. On PostgreSQL it also sends a *n
 After a notification, the sender skips further ones for a short time, its *silence*. Entries that are committed in that
 time go unannounced, so a round that begins during a silence is always followed by another.
 
-While every entry is announced, the relay can poll less often. But some writer may not notify, such as a process of an
-older release. If a poll finds an entry that nothing has announced, the entry counts as *missed*, and the relay polls at
-the usual rate for the next DISTRUST_SECONDS.
+While every entry is announced, the relay can poll less often. But some writer may not notify, such as one that dies
+after its commit. If a poll finds an entry that nothing has announced, the entry counts as *missed*, and the relay polls
+at the usual rate for the next DISTRUST_SECONDS.
 
 With several instances, only the relay that holds a shared lease polls the outbox and listens for notifications.
 

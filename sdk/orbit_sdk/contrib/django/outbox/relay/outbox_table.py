@@ -33,7 +33,6 @@ from orbit_sdk.shared.outbox.pruning import SentEntry, sent_query
 from orbit_sdk.shared.outbox.statements import Changes, id_list
 from orbit_sdk.shared.outbox.superseded_scan import SupersededScan
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
-from orbit_sdk.shared.outbox.too_old import Reopener
 
 _log = logging.getLogger("orbit_sdk.outbox")
 BOOKMARK_SECONDS = 1.0  # between two updates of the bookmark
@@ -102,8 +101,6 @@ class OutboxTable(Table[DueEntry]):
         self._using = using
         self._destination = destination
         self.bookmarks = Bookmarks(self.execute)
-        # Finds the rows that an older relay refused for lack of an upgrade, and makes them pending again.
-        self.reopener = Reopener(lambda: connections[using], destination)
         self._refresh_at = 0.0  # when the bookmark is next refreshed, by the monotonic clock
         self._superseded = SupersededScan(self.execute, self.moment)
 
@@ -156,38 +153,27 @@ class OutboxTable(Table[DueEntry]):
 
         `source` is the query for the entries, from its table on. `keys_differ` is the SQL for the flag `has_keys`, and
         `key_values` are its parameters. The flags come in one extra row that has no ID.
-
-        From time to time, a fourth flag says whether an older relay has refused rows only because they were too new for
-        it. Such rows are made pending again, and the read is repeated.
         """
         connection = connections[self._using]
         now = self.timestamp()
-        started_at = time.monotonic()
-        seeks_old_refusals = self.reopener.is_due
-        any_refused, refused_values = self.reopener.condition() if seeks_old_refusals else ("FALSE", [])
-        statement = self._work_statement(source, keys_differ, any_refused)
+        statement = self._work_statement(source, keys_differ)
         entry_values = [self._destination, now]
         command_values = [self._destination, now, now]
         erasure_values = [self._destination, now]
-        rows = self._rows(statement, [*entry_values, *command_values, *key_values, *erasure_values, *refused_values])
+        rows = self._rows(statement, [*entry_values, *command_values, *key_values, *erasure_values])
 
         flag_row = next(row for row in rows if row[0] is None)
-        has_commands, has_keys, has_erasures, has_old_refusals = flag_row[-4:]
-        if has_old_refusals:
-            self.reopener.reopen()
-            return self._work(source, keys_differ=keys_differ, key_values=key_values)
-        if seeks_old_refusals:
-            self.reopener.pause(time.monotonic() - started_at)  # Nothing was found, so schedule the next search.
-        due = [DueEntry._make(row[:-4]) for row in rows if row[0] is not None]
+        has_commands, has_keys, has_erasures = flag_row[-3:]
+        due = [DueEntry._make(row[:-3]) for row in rows if row[0] is not None]
         if connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
             due = [entry._replace(attempts=int(entry.attempts)) for entry in due]
         return Work(due, bool(has_commands), bool(has_keys), bool(has_erasures))
 
-    def _work_statement(self, source: str, keys_differ: str, any_refused: str) -> str:
-        """Return the union of the entries and the row of flags. The flags are the last four columns of every row."""
+    def _work_statement(self, source: str, keys_differ: str) -> str:
+        """Return the union of the entries and the row of flags. The flags are the last three columns of every row."""
         connection = connections[self._using]
         columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
-        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures, FALSE AS has_old_refusals"
+        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures"
         entries = f"(SELECT {columns}, {flags} FROM {source})"
         # SQLite allows no parentheses around a part of a union, so it gets a subquery. The other databases do not,
         # because MariaDB would store that subquery in a temporary table on disk.
@@ -195,7 +181,7 @@ class OutboxTable(Table[DueEntry]):
             entries = f"SELECT * FROM {entries}"
         commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
         erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
-        flag_values = f"{commands}, {keys_differ}, {erasures}, {any_refused}"
+        flag_values = f"{commands}, {keys_differ}, {erasures}"
         return f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{flag_values}"
 
     def still_pending(self, ids: Sequence[int]) -> list[DueEntry]:

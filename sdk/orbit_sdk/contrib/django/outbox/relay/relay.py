@@ -229,9 +229,8 @@ class Relay:
 
         No wake-up announces a row that becomes due as time passes, such as a postponed entry or an erasure.
         """
-        # Once the query has found work, it is not repeated for QUIET_SECONDS. A round is also needed when `reopener` is
-        # due to search for entries that older relays have refused as too new.
-        if time.monotonic() < self._look_ahead_at or self._table.reopener.is_due:
+        # Once the query has found work, it is not repeated for QUIET_SECONDS.
+        if time.monotonic() < self._look_ahead_at:
             return False
         has_work = self._table.may_have_work_within(QUIET_SECONDS)
         if has_work:
@@ -294,10 +293,7 @@ class Relay:
     def _release(self, keys: Sequence[str]) -> Release:
         """Ask Orbit which of these keys' tasks it no longer keeps. The `Pruner` then deletes their entries."""
         release_pooled_connections()
-        try:
-            return self._client.call(post("/v1/outbox:release", {"keys": keys}, _read_release))
-        except NotFound:  # An older server lacks the route, and has no retention period for succeeded tasks.
-            return Release(None, [])
+        return self._client.call(post("/v1/outbox:release", {"keys": keys}, _read_release))
 
     def _expire(self, age: timedelta) -> bool:
         """Delete one batch of entries older than `age`, for the `Pruner`. Return whether there may be more."""
@@ -415,8 +411,7 @@ class Relay:
         finally:
             updated_at = self._table.timestamp()
             outcomes = {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
-            # This updates the pending entries, and any that an older relay has meanwhile refused as too new for it.
-            too_old.record_outcomes(connections[self._entries.db], outcomes)
+            self._table.update_pending(outcomes)
         self._sequences.remove_sent(changes)  # Sent entries give up their places in their sequences.
         states = [change.get("state") for change in changes.values()]
         result.sent += states.count(_SENT)

@@ -1,6 +1,5 @@
 """Both relays delete an entry, and release its generated key, once Orbit has deleted its succeeded task."""
 
-from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -111,15 +110,6 @@ def test_an_existing_outbox_keeps_its_period_until_the_setting_is_given(project,
     upgrade()
     retain(settings, **given)
     assert (project.prune_on(days - 0.1), project.prune_on(days + 0.1)) == ({key}, set())
-
-
-@pytest.mark.parametrize("project", ["sdk"], indirect=True)
-def test_entries_stay_for_30_days_if_the_server_lacks_the_route(project, monkeypatch):
-    key, send = project.run(new_key()), InProcess.send
-    monkeypatch.setattr(
-        InProcess, "send", lambda self, sent, timeout: send(self, replace(sent, path="/v1/x"), timeout=1)
-    )
-    assert (project.prune_on(29.9), project.prune_on(30.1)) == ({key}, set())
 
 
 def test_an_entry_that_is_sent_again_late_creates_no_second_task(project):

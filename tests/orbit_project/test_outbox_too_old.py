@@ -5,7 +5,7 @@ import json
 import pytest
 from django.db import transaction
 
-from orbit_sdk import NotFound, SubmitTask, WaitTimeout
+from orbit_sdk import InvalidArgument, NotFound, SubmitTask, WaitTimeout
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import schedule_changes
@@ -47,6 +47,24 @@ def test_an_unknown_field_holds_up_only_its_entry_and_sequence(send: SendBatch) 
     make_due()
     send()
     assert sent() == {"first", "second", "other"}
+
+
+def test_a_field_that_the_server_does_not_know_leaves_its_entry_pending(monkeypatch) -> None:
+    orbit = InMemoryOrbit(queues=["work"])
+    call("tagged", tags=["t"])
+    call("plain")
+    submit = orbit.submit_tasks
+
+    def submit_to_old_server(items):
+        if any(item.task.tags for item in items):
+            message = "items[0].task.tags: is not a known field"
+            raise InvalidArgument(code="INVALID_ARGUMENT", status=400, message=message)
+        return submit(items)
+
+    monkeypatch.setattr(orbit, "submit_tasks", submit_to_old_server)
+    Relay(orbit).run_once()
+
+    assert outcomes() == {"tagged": ("PENDING", "TOO_OLD"), "plain": ("SENT", "")}
 
 
 def test_the_cancel_of_an_entry_with_an_unknown_field_waits(send: SendBatch) -> None:

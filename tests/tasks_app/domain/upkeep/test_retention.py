@@ -56,6 +56,8 @@ def test_periods_are_those_of_the_settings(database: None, settings: Any) -> Non
         "task logs": 7,
         "bursts": 0,
         "unique keys": 0,
+        "merged calls": 1,
+        "merges": 1,
         "joined calls": 30,
         "deleted plans": 90,
     }

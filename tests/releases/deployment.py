@@ -66,16 +66,13 @@ class Programs:
         self.environ = {"PYTHONUTF8": "1", "ORBIT_URL": url, "ORBIT_CREDENTIALS_FILE": str(credentials)}
 
     def run(self, *arguments: str) -> str:
-        done = subprocess.run(
-            [self.python, *arguments],
-            env=self._environ(),
-            cwd=self.folder,
-            capture_output=True,
-            text=True,
-            timeout=SECONDS_MAX,
-        )
+        done = self.attempt(*arguments)
         assert done.returncode == 0, f"{' '.join(arguments)}\n{done.stdout}\n{done.stderr}"
         return done.stdout
+
+    def attempt(self, *arguments: str, **environ: str) -> subprocess.CompletedProcess[str]:
+        command, env = [self.python, *arguments], self._environ() | environ
+        return subprocess.run(command, env=env, cwd=self.folder, capture_output=True, text=True, timeout=SECONDS_MAX)
 
     @contextlib.contextmanager
     def running(self, *arguments: str, **environ: str) -> Iterator[subprocess.Popen[bytes]]:

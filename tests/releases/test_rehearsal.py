@@ -1,7 +1,6 @@
 """An operator upgrades a busy site by the manual's steps. No request fails, and every task runs as its options say.
 
-A report holds the tables open during each command. One web process gets the new code early, as one does that its
-web server recycles. If you change the steps in the manual, change them here too.
+A report holds the tables open during each command. If you change the steps in the manual, change them here too.
 """
 
 from contextlib import ExitStack
@@ -9,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.archive import ROOT
+from tests.releases.archive import ROOT, version_of
 from tests.releases.deployment import LATEST, checkout_of, install_server
 from tests.releases.rehearsal.audit import broken_promises
 from tests.releases.rehearsal.balancer import LoadBalancer
-from tests.releases.rehearsal.customers import request
 from tests.releases.rehearsal.manual import arguments_in, upgrade_steps
 from tests.releases.rehearsal.site import Site
 from tests.support.databases import private_database
@@ -26,20 +24,23 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
 ]
+OLD_SERVER = f"(Orbit {version_of(LATEST)})"
 
 
 @pytest.mark.postgresql_only("the manual's setup for NODE")
 def test_a_deploy_under_node_harms_nothing(tmp_path: Path) -> None:
-    _backup, _install, migrate_orbit, migrate, _instances, _webs = upgrade_steps("production/upgrades.md")
+    _backup, _install, _stop, migrate_orbit, migrate, _start, _webs = upgrade_steps("Upgrading")
     options = {"NODE": {"BIND": f"127.0.0.1:{free_port()}"}}
     with private_database("store") as url, Site(tmp_path, "orbit", options, [url]) as site:
         site.open()
 
         site.install()
+        assert_both_servers_are_named(site.refusal_of("-m", "django", *arguments_in(migrate_orbit)))
+        site.stop_instances()
         site.manage(*arguments_in(migrate_orbit))
         site.manage(*arguments_in(migrate))
-        site.restart_web(0)
-        site.restart_instances()
+        site.start_instances()
+        site.wait_for_orders()
         restart_webs(site)
 
         assert broken_promises(site) == []
@@ -47,7 +48,9 @@ def test_a_deploy_under_node_harms_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.mariadb_only("the manual's setup for separate servers")
 def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
-    _migrate, _replace_servers, _upgrade_project = upgrade_steps("server/operations.md")
+    steps = upgrade_steps("Upgrading separate servers")
+    _install, _stop_workers, _stop_servers, migrate_orbit, _start_servers, migrate, _start_workers, _webs = steps
+    migrate_command = ("-m", "orbit_project.command", *arguments_in(migrate_orbit, "orbit-server"))
     credentials = tmp_path / "credentials.json"
     with ExitStack() as stack:
         project_url = stack.enter_context(private_database("store"))
@@ -64,22 +67,28 @@ def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
         environ = orbit_environ(orbit_url, DJANGO_SETTINGS_MODULE="orbit_project.settings")
 
         site.install()
-        site.run("-m", "orbit_project.command", "migrate", **environ)
-        for server in servers:
-            with balancer.without(server.port):
-                site.wait_for_orders()
-                assert server.stop() == 0
+        assert_both_servers_are_named(site.refusal_of(*migrate_command, **environ))
+        site.stop_instances()
+        with site.customers.only_ordering():  # As the manual says, reading a result needs a server.
+            assert [server.stop() for server in servers] == [0, 0]
+            site.wait_for_orders()
+            site.run(*migrate_command, **environ)
+            for server in servers:
                 server.checkout = ROOT
                 server.start()
-        site.manage("migrate")
-        site.restart_web(0)
-        site.restart_instances()
+        site.manage(*arguments_in(migrate))
+        site.start_instances()
+        site.wait_for_orders()
         restart_webs(site)
 
         assert broken_promises(site) == []
 
 
+def assert_both_servers_are_named(output: str) -> None:
+    refusal = output.partition("needs every Orbit server stopped")[2]
+    assert refusal.count(OLD_SERVER) == 2, output
+
+
 def restart_webs(site: Site) -> None:
     for index in range(len(site.webs)):
         site.restart_web(index)
-        request(site.webs[index].port, "new-requests")

@@ -1,16 +1,16 @@
-"""Data of each release works with the current code, and current data with the latest release."""
+"""Data of each release works with the current code."""
 
 import json
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.releases.archive import ROOT, version_of
 from tests.releases.deployment import (
-    LATEST,
     RELEASED_SERVERS,
     Programs,
     cases_since,
@@ -21,7 +21,7 @@ from tests.releases.deployment import (
     project_with_server,
     releases_since,
 )
-from tests.support.databases import private_database
+from tests.support.databases import connect, private_database
 from tests.support.deadlines import end_current_leases
 from tests.support.sdk.node_project import nodes_of
 from tests.support.server import manage
@@ -49,7 +49,7 @@ def assert_periods_are_kept(release: str, report: str) -> None:
         assert f"{kind}: 0 would be deleted (kept for {days} days)" in report
 
 
-def check_bank_across_a_deploy(programs: Programs, next_checkout: Path, project_database: str) -> None:
+def check_bank_across_a_deploy(programs: Programs, project_database: str) -> None:
     with programs.running(*ORBIT) as service:
         programs.run("-m", "bank.phases", "leave_tasks")
         (node,) = nodes_of(service.pid)
@@ -57,8 +57,10 @@ def check_bank_across_a_deploy(programs: Programs, next_checkout: Path, project_
         os.kill(node, signal.SIGKILL)
     programs.run("-m", "bank.phases", "leave_outbox_entries")
 
-    programs.checkout = next_checkout
+    programs.checkout = ROOT
     end_current_leases(project_database)
+    with closing(connect(project_database)) as connection:  # This spares `migrate` the wait for the killed server.
+        connection.cursor().execute("UPDATE orbit_node SET heartbeat_at = heartbeat_at - 30000000")
     programs.run("-m", "django", "migrate")
 
     with programs.running(*ORBIT):
@@ -66,13 +68,13 @@ def check_bank_across_a_deploy(programs: Programs, next_checkout: Path, project_
     programs.run("-m", "django", "orbit_server", "orbit_check")
 
 
-def check_billing_across_a_deploy(programs: Programs, next_checkout: Path) -> None:
+def check_billing_across_a_deploy(programs: Programs) -> None:
     programs.run("-m", "billing.phases", "migrate")
     with programs.running(*ORBIT, "--queue", "default", "--queue", "celery"):
         programs.run("-m", "billing.phases", "leave_tasks")
     programs.run("-m", "billing.phases", "leave_outbox_entries")
 
-    programs.checkout = next_checkout
+    programs.checkout = ROOT
     programs.run("-m", "billing.phases", "migrate")
     (programs.folder / "upgraded").touch()
 
@@ -123,7 +125,7 @@ def test_a_project_that_runs_its_own_server_finishes_its_work_after_an_upgrade(
     programs.run("-m", "django", "migrate", "--run-syncdb")
     assert version_of(release) in programs.run("-m", "django", "orbit_server", "shell", "--command", PRINT_VERSION)
 
-    check_bank_across_a_deploy(programs, ROOT, project_database)
+    check_bank_across_a_deploy(programs, project_database)
 
     assert_periods_are_kept(release, programs.run("-m", "django", "orbit_server", "orbit_prune", "--dry-run"))
 
@@ -136,24 +138,4 @@ def test_a_project_with_celery_finishes_its_work_after_an_upgrade(
 ) -> None:
     programs = project_with_server("billing", checkout_of(release), project_database, tmp_path)
 
-    check_billing_across_a_deploy(programs, ROOT)
-
-
-@pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
-def test_the_latest_release_finishes_the_work_of_a_killed_project_after_a_rollback(
-    project_database: str, tmp_path: Path
-) -> None:
-    programs = project_with_server("bank", ROOT, project_database, tmp_path)
-    programs.run("-m", "django", "migrate", "--run-syncdb")
-
-    check_bank_across_a_deploy(programs, checkout_of(LATEST), project_database)
-
-    assert version_of(LATEST) in programs.run("-m", "django", "orbit_server", "shell", "--command", PRINT_VERSION)
-
-
-@pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
-@pytest.mark.beyond_ci
-def test_the_latest_release_finishes_celery_work_after_a_rollback(project_database: str, tmp_path: Path) -> None:
-    programs = project_with_server("billing", ROOT, project_database, tmp_path)
-
-    check_billing_across_a_deploy(programs, checkout_of(LATEST))
+    check_billing_across_a_deploy(programs)

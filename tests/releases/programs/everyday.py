@@ -1,7 +1,6 @@
 """Everyday use of the client, a worker and an App. With the argument `steps`, it also runs a task with steps."""
 
 import secrets
-import sys
 import threading
 from typing import Any
 
@@ -9,7 +8,6 @@ import orbit_sdk
 from orbit_sdk import App, BatchItem, Config, Context, Fail, OrbitClient, Retry, RetryPolicy, SubmitTask, Worker
 
 SECONDS = 60.0
-HAS_STEPS = "steps" in sys.argv
 running = threading.Event()
 
 
@@ -47,8 +45,7 @@ def main() -> None:
         worker = Worker.from_credentials(orbit.credentials, queues=[queue], concurrency=4)
         for function in (add, second_time, refuse, until_stopped):
             worker.handler(function.__name__)(function)
-        if HAS_STEPS:
-            worker.handler("charge", steps=True)(charge)
+        worker.handler("charge", steps=True)(charge)
 
         def task(handler: str, payload: Any, **more: Any) -> SubmitTask:
             return SubmitTask(queue=queue, handler=handler, payload=payload, **more)
@@ -72,10 +69,9 @@ def main() -> None:
             orbit.cancel_task(stopped, orbit.get_task(stopped).revision)
             assert orbit.wait_task(stopped, timeout=SECONDS).state == "CANCELED"
 
-            if HAS_STEPS:
-                charged = orbit.submit_task(f"{queue}/charge", task("charge", 5, retry=RetryPolicy.safe())).task_id
-                orbit.signal_task(f"{queue}/receipt", charged, "receipt", "sent")
-                assert orbit.wait_task(charged, timeout=SECONDS).result == [6, "sent"]
+            charged = orbit.submit_task(f"{queue}/charge", task("charge", 5, retry=RetryPolicy.safe())).task_id
+            orbit.signal_task(f"{queue}/receipt", charged, "receipt", "sent")
+            assert orbit.wait_task(charged, timeout=SECONDS).result == [6, "sent"]
             assert {task.state for task in orbit.list_tasks(queue=queue)} == {"SUCCEEDED", "FAILED", "CANCELED"}
 
 

@@ -14,7 +14,7 @@ def broken_promises(site: Site) -> list[str]:
     """Ends the traffic, lets the remaining tasks run, and describes each failed request and each wrong run."""
     site.customers.stop()
     site.release("export")
-    orders = [Order(0, site.long_task_ids, is_ordered=False, expects_apology=False), *site.customers.orders]
+    orders = [Order(0, site.long_task_ids), *site.customers.orders]
     deadline = time.monotonic() + SETTLING_SECONDS_MAX
     unsettled = orders
     while unsettled and time.monotonic() < deadline:
@@ -25,18 +25,18 @@ def broken_promises(site: Site) -> list[str]:
         *site.customers.failures,
         *(finding for order in unsettled for finding in _wrong_results(site, order)),
         *_wrong_counts(orders, entries, site.interrupted_exports),
-        *_wrong_order(orders, entries),
+        *_wrong_order(entries),
     ]
 
 
 def _wrong_results(site: Site, order: Order) -> list[str]:
     port = site.webs[0].port
-    statuses = request(port, f"orders/{order.number}/results", **order.ids)["statuses"]
+    statuses = request(port, f"orders/{order.number}/results", **order.ids)
     findings = [f"{task} is {statuses[task]}" for task in order.ids if statuses[task] != outcome_of(task)]
-    if order.is_ordered and request(port, f"orders/{order.number}/charges") != [order.ids["charge"]]:
+    if "charge" in order.ids and request(port, f"orders/{order.number}/charges") != [order.ids["charge"]]:
         findings.append("its tag does not find the charge")
     ended = {(entry.task, entry.order) for entry in journal.read(site.folder) if entry.event == "ended"}
-    if order.expects_apology and ("apologize", order.number) not in ended:
+    if "ship" in order.ids and ("apologize", order.number) not in ended:
         findings.append("the failure got no call")
     return [f"order {order.number}: {finding}" for finding in findings]
 
@@ -46,7 +46,7 @@ def _wrong_counts(orders: list[Order], entries: list[journal.Entry], interrupted
     expected: Counter[tuple[str, str, int]] = Counter({("began", "export", 0): interrupted_exports})
     for order in orders:
         tasks = order.ids.keys() - {"remind"}
-        if order.expects_apology or counts["began", "apologize", order.number]:
+        if "ship" in tasks:
             tasks.add("apologize")
         expected.update((event, task, order.number) for task in tasks for event in ("began", "ended"))
     return [
@@ -55,7 +55,6 @@ def _wrong_counts(orders: list[Order], entries: list[journal.Entry], interrupted
     ]
 
 
-def _wrong_order(orders: list[Order], entries: list[journal.Entry]) -> list[str]:
-    numbers = {order.number for order in orders if order.is_ordered}
-    events = [(entry.order, entry.event) for entry in entries if entry.task == "book" and entry.order in numbers]
+def _wrong_order(entries: list[journal.Entry]) -> list[str]:
+    events = [(entry.order, entry.event) for entry in entries if entry.task == "book"]
     return [] if events == sorted(events) else [f"the sequence ran out of order: {events}"]

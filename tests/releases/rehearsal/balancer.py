@@ -5,7 +5,6 @@ import re
 import socket
 import socketserver
 import threading
-from collections.abc import Iterator
 from itertools import count
 from typing import Self
 
@@ -30,22 +29,18 @@ class LoadBalancer(socketserver.ThreadingTCPServer):
         self.shutdown()
         self.server_close()
 
-    @contextlib.contextmanager
-    def without(self, port: int) -> Iterator[None]:
-        """Sends nothing new to that server during the block."""
-        all_ports = self._ports
-        self._ports = [other for other in all_ports if other != port]
-        yield
-        self._ports = all_ports
-
     def finish_request(self, request: socket.socket, client_address: object) -> None:
         head = b""
         while b"\r\n\r\n" not in head:
             if not (data := request.recv(65_536)):
                 return
             head += data
-        ports = self._ports
-        with socket.create_connection(("127.0.0.1", ports[next(self._turns) % len(ports)])) as upstream:
+        try:
+            upstream = socket.create_connection(("127.0.0.1", self._ports[next(self._turns) % len(self._ports)]))
+        except ConnectionRefusedError:
+            request.sendall(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+            return
+        with upstream:
             for connection in (request, upstream):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             upstream.sendall(_for_one_request(head))

@@ -4,6 +4,8 @@ import itertools
 import json
 import threading
 import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Self
 from urllib.parse import urlencode
@@ -17,8 +19,6 @@ OUTCOMES = {"ship": "FAILED", "remind": "CANCELED"}  # The other tasks succeed.
 class Order:
     number: int
     ids: dict[str, str]  # of the results, by task
-    is_ordered: bool  # The code that placed it uses tags and sequences.
-    expects_apology: bool
 
 
 def outcome_of(task: str) -> str:
@@ -38,6 +38,7 @@ class Customers:
         self.orders: list[Order] = []
         self.failures: list[str] = []
         self._ports = list(ports)
+        self._reads_results = True
         self._ports_lock = threading.Lock()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
@@ -58,6 +59,14 @@ class Customers:
         with self._ports_lock:
             self._ports[self._ports.index(old_port)] = new_port
 
+    @contextmanager
+    def only_ordering(self) -> Iterator[None]:
+        """Places orders and cancels reminders during the block, but reads no results."""
+        with self._ports_lock:
+            self._reads_results = False
+        yield
+        self._reads_results = True
+
     def _run(self) -> None:
         for number in itertools.count(1):
             if self._stopped.wait(PAUSE_SECONDS):
@@ -65,23 +74,17 @@ class Customers:
             with self._ports_lock:
                 try:
                     self._place_order(number, self._ports[number % len(self._ports)])
-                    for port, order in itertools.product(self._ports, self.orders[-4::3]):
+                    latest = self.orders[-4::3] if self._reads_results else []
+                    for port, order in itertools.product(self._ports, latest):
                         self._read_results(order, port)
                 except Exception as error:
                     self.failures.append(f"a request for order {number} failed: {error!r}")
 
     def _place_order(self, number: int, port: int) -> None:
-        answer = request(port, f"orders/{number}/place")
-        order = Order(number, answer["ids"], answer["is_ordered"], expects_apology=True)
-        self.orders.append(order)
-        request(port, f"orders/{number}/cancel-reminder", id=order.ids["remind"])
+        self.orders.append(Order(number, request(port, f"orders/{number}/place")))
+        request(port, f"orders/{number}/cancel-reminder")
 
     def _read_results(self, order: Order, port: int) -> None:
-        answer = request(port, f"orders/{order.number}/results", **order.ids)
-        unfinished = ["READY", "RUNNING"]
-        if order.is_ordered and not answer["uses_1_9"]:
-            # A web process of 1.8.0 shows the temporary refusal by a relay of 1.8.0. No later code takes part in that.
-            unfinished.append("REFUSED")
-        for task, status in answer["statuses"].items():
-            if status not in (*unfinished, outcome_of(task)):
+        for task, status in request(port, f"orders/{order.number}/results", **order.ids).items():
+            if status not in ("READY", "RUNNING", outcome_of(task)):
                 self.failures.append(f"{task} of order {order.number} was shown as {status}")

@@ -6,9 +6,9 @@ import shlex
 from tests.releases.archive import ROOT
 
 
-def upgrade_steps(page: str) -> list[str]:
-    """The numbered steps under the page's heading "Upgrading"."""
-    section = (ROOT / "docs" / page).read_text().partition("\n## Upgrading\n")[2].partition("\n#")[0]
+def upgrade_steps(heading: str) -> list[str]:
+    """The numbered steps under that heading of the page on upgrades."""
+    section = (ROOT / "docs/production/upgrades.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n#")[0]
     return [" ".join(step.split()) for step in re.findall(r"^\d+\. (.+(?:\n   .+)*)", section, re.MULTILINE)]
 
 

@@ -51,9 +51,7 @@ class Site(ExitStack):
         (self.folder / journal.FILE).touch()
         self._programs.run("-m", "django", "migrate", "--verbosity=0")
         self.webs = [self._start_web() for _ in range(2)]
-        for _ in range(2):
-            self.instances.append(self._start_instance())
-            self._wait_until(lambda: is_ready(self.instances[-1].port))
+        self.start_instances()
         self._wait_until(lambda: all(map(_is_listening, self.webs)))
         self.customers = self.enter_context(Customers([web.port for web in self.webs]))
         self.long_task_ids = request(self.webs[0].port, "long-tasks")
@@ -63,6 +61,7 @@ class Site(ExitStack):
     def install(self) -> None:
         """Processes that start from here on use a new environment, with the current code."""
         self._programs.checkout = ROOT
+        self._programs.environ["STORE_IS_NEW"] = "1"
 
     def manage(self, *arguments: str) -> None:
         """Runs a command of the project during a report."""
@@ -74,14 +73,22 @@ class Site(ExitStack):
             self._report_until(lambda: process.poll() is not None)
         assert process.returncode == 0, arguments
 
-    def restart_instances(self) -> None:
-        """Restarts each in turn. The one with the export is first, so that its lease runs out meanwhile."""
+    def refusal_of(self, *arguments: str, **environ: str) -> str:
+        """Runs Python, which must fail, and returns its error output."""
+        done = self._programs.attempt(*arguments, **environ)
+        assert done.returncode == 1, done.stdout + done.stderr
+        return done.stderr
+
+    def start_instances(self) -> None:
+        self.instances += [self._start_instance() for _ in range(2)]
+        self._wait_until(lambda: all(is_ready(instance.port) for instance in self.instances))
+
+    def stop_instances(self) -> None:
+        """Stops each in turn. The one with the export is last, so that the export is interrupted only once."""
         exporter = self._runner_of("export")
-        for old in sorted(self.instances, key=lambda instance: instance.process.pid != exporter):
-            self._stop_instance(old)
-            self.instances.append(self._start_instance())
-            self._report_until(lambda: is_ready(self.instances[-1].port))
-            self.wait_for_orders(6)  # Enough for a sequence to go wrong while both releases run.
+        for instance in sorted(self.instances, key=lambda instance: instance.process.pid == exporter):
+            self._stop_instance(instance)
+        self.wait_for_orders()
 
     def restart_web(self, index: int) -> None:
         """Replaces a web process gracefully, as gunicorn does."""
@@ -97,12 +104,13 @@ class Site(ExitStack):
         (self.folder / f"{task}.released").touch()
 
     def wait_for_orders(self, count: int = 2) -> None:
-        """Waits until each web process has taken more orders, and a task of one of those has run."""
+        """Waits until each web process has taken more orders, and one of those has run if an instance is running."""
         placed = len(self.customers.orders)
 
         def has_served() -> bool:
             later = {order.number for order in self.customers.orders[placed + 1 :]}
-            return len(later) >= count and any(entry.order in later for entry in journal.read(self.folder))
+            has_run = any(entry.order in later for entry in journal.read(self.folder))
+            return len(later) >= count and (has_run or not self.instances)
 
         self._wait_until(lambda: self.customers.failures or has_served())
         assert not self.customers.failures, self.customers.failures

@@ -5,7 +5,7 @@ import threading
 from django.db import transaction
 
 from bank.models import Effect
-from orbit_sdk import Done, NotDone
+from orbit_sdk import Done, NotDone, __version__
 from orbit_sdk.contrib.django import task
 
 
@@ -45,6 +45,9 @@ def sync(name):
 
 @task(steps=True, takes_context=True, unique=True)
 def pay_out(context, name):
-    recorded = context.step("record", record, name, atomic=True)
+    if __version__.startswith("1."):  # A recorded release writes the step that the current code resumes after.
+        recorded = context.step("record", record, name, atomic=True)
+    else:
+        recorded = context.using(atomic=True).step("record", record, name)
     context.wait_for("approved", timeout=86_400)
     return recorded

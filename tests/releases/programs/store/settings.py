@@ -2,11 +2,6 @@
 
 import json
 import os
-from pathlib import Path
-
-from packaging.version import Version
-
-import orbit_sdk
 
 SECRET_KEY = "only for tests, and longer than 32 characters"
 USE_TZ = True
@@ -28,5 +23,4 @@ LOGGING = {
     "loggers": {name: {"level": "CRITICAL"} for name in ("django.tasks", "django_tasks")},  # `ship` always fails.
 }
 
-IS_NEW_CODE = Path("previous").exists()  # The deploy has moved the release's files there.
-USES_1_9 = Version(orbit_sdk.__version__) >= Version("1.9.0")  # tags, sequences and on_failure
+IS_NEW_CODE = "STORE_IS_NEW" in os.environ  # The deploy also adds a task to the project.

@@ -11,10 +11,6 @@ from orbit_sdk.contrib.django import task
 from store import journal
 
 
-def since_1_9(**options):
-    return options if settings.USES_1_9 else {}
-
-
 @contextmanager
 def recorded(name, order):
     journal.write("began", name, order)
@@ -27,20 +23,20 @@ def wait_for_release(name):
         time.sleep(0.05)
 
 
-@task(**since_1_9(tags=lambda order: f"order:{order}"))
+@task(tags=lambda order: f"order:{order}")
 def charge(order):
     with recorded("charge", order):
         return order
 
 
-@task(**since_1_9(sequence_key="ledger"))
+@task(sequence_key="ledger")
 def book(order):
     with recorded("book", order):
         time.sleep(0.02)  # Gives the next one the time to overlap.
         return order
 
 
-@task(**since_1_9(on_failure="store.tasks.apologize"))
+@task(on_failure="store.tasks.apologize")
 def ship(order):
     with recorded("ship", order):
         pass
@@ -53,7 +49,7 @@ def apologize(order):
         return order
 
 
-@task(**since_1_9(tags=lambda order: f"reminder:{order}"))
+@task(tags=lambda order: f"reminder:{order}")
 def remind(order):
     with recorded("remind", order):
         return order

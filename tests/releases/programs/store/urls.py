@@ -15,14 +15,11 @@ def place_order(request, order):
     results.append(tasks.remind.using(run_after=timezone.now() + timedelta(days=1)).enqueue(order))
     if settings.IS_NEW_CODE:
         results.append(tasks.thank.enqueue(order))
-    return JsonResponse({"ids": ids_of(results), "is_ordered": settings.USES_1_9})
+    return JsonResponse(ids_of(results))
 
 
 def cancel_reminder(request, order):
-    if settings.USES_1_9:
-        tasks.remind.get_backend().cancel_all(tag=f"reminder:{order}")
-    else:
-        tasks.remind.get_result(request.GET["id"]).cancel()
+    tasks.remind.get_backend().cancel_all(tag=f"reminder:{order}")
     return JsonResponse({})
 
 
@@ -39,18 +36,12 @@ def show_results(request, order):
             state = result.metadata.get("orbit_state")
             statuses[name] = state if state in ("CANCELED", "REFUSED") else result.status
             assert result.status != "SUCCESSFUL" or result.return_value == order
-    return JsonResponse({"statuses": statuses, "uses_1_9": settings.USES_1_9})
+    return JsonResponse(statuses)
 
 
 def find_charges(request, order):
     results = tasks.charge.get_backend().find_results(tag=f"order:{order}")
     return JsonResponse([result.id for result in results], safe=False)
-
-
-def use_new_requests(request):
-    """Sends what only the servers of this version understand."""
-    tasks.remind.get_backend().client.cancel_tasks(tag="reminder:0", tree=True)
-    return JsonResponse({})
 
 
 def ids_of(results):
@@ -63,6 +54,5 @@ urlpatterns = [
     path("orders/<int:order>/results", show_results),
     path("orders/<int:order>/charges", find_charges),
     path("long-tasks", start_long_tasks),
-    path("new-requests", use_new_requests),
     path("orbit/", include("orbit_sdk.contrib.django.urls")),
 ]

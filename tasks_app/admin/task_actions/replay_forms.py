@@ -120,7 +120,7 @@ class ReplayForm(ReasonForm):
         else:
             field.label = _("Child tasks")
             field.choices = [
-                (StepChoice.KEEP.value, _("Keep them. Only those that never started are submitted again.")),
+                (StepChoice.KEEP.value, _("Keep them. Only those canceled before they started are submitted again.")),
                 (StepChoice.START_OVER.value, _("Start over. Submit all child tasks again.")),
             ]
         if self.preselects_steps:

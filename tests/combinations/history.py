@@ -42,6 +42,7 @@ class Call:
     task_id: str = ""
     is_superseded: bool = False
     refusals: int = 0
+    was_canceled_while_refused: bool = False
     was_canceled_unsent: bool = False  # Its task is only a record of that, and has no place in a sequence.
 
     @property
@@ -241,6 +242,7 @@ class History:
             was_refused = call.can_be_resent
             call.state, call.error_code, call.task_id = state, error_code, task_id
             call.was_canceled_unsent |= error_code == "CANCELING"
+            call.was_canceled_while_refused |= was_refused and error_code.startswith("CANCEL")
             call.is_superseded = superseded_by is not None
             if call.can_be_resent and not was_refused:
                 call.refusals += 1

@@ -237,7 +237,7 @@ def the_runbook_ends_every_task(world):
 
 
 def each_failure_has_one_call(world):
-    """A refusal is the exception: it has no call if the entry is resent or canceled before a worker looks."""
+    """A refusal has no call if the entry is resent before a worker looks. If it is canceled, both share one call."""
     history = world.history
     watched = {task.module_path for task in world.project.tasks if task.on_failure}
     expected, optional = Counter(), Counter()
@@ -253,6 +253,13 @@ def each_failure_has_one_call(world):
                 (optional if is_erased else expected)[result_id, "CANCELED"] += 1
     followers = [call for call in history.calls.values() if call.result.task.func is project.failed]
     made = Counter((call.follows, call.result.kwargs["state"]) for call in followers)
+    for result_id, call in history.calls.items():
+        if call.was_canceled_while_refused and expected[result_id, "CANCELED"]:
+            if made[result_id, "REFUSED"] == call.refusals:
+                expected[result_id, "CANCELED"] -= 1
+            elif made[result_id, "REFUSED"]:  # The history cannot tell which of several refusals had no call.
+                expected[result_id, "CANCELED"] -= 1
+                optional[result_id, "CANCELED"] += 1
     for failure in sorted(expected | made):
         if not expected[failure] <= made[failure] <= expected[failure] + optional[failure]:
             result_id, state = failure

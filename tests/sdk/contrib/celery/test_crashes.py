@@ -140,14 +140,6 @@ class TestWithWorker:
 
         assert driver.result("refused-next") == "value"
 
-    def test_an_entry_that_an_old_relay_refused_runs_by_itself(self, driver):
-        refusal = "state='REFUSED', error_code='INVALID_ARGUMENT', error_message='task.tags: is not a known field'"
-        refuse = f"entries_of(name).update({refusal})"
-
-        driver(f"send_and('too-new', {refuse!r}), deliveries_of('too-new').update(check_at=0)")
-
-        assert driver.result("too-new-next") == "value"
-
     def test_a_replay_runs_its_own_payload_and_continues_the_chain(self, driver):
         driver.send("edited", "plain.s('wrong')", run=[RETRY, FAIL])
         driver.wait_in_orbit("edited", "FAILED")

@@ -20,7 +20,7 @@ from orbit_sdk.worker.outcomes import Cancelled, Fail, Report, lost
 from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
 from orbit_sdk.worker.running.execution import execute
 from orbit_sdk.worker.session.inquiries import Inquiry
-from orbit_sdk.worker.session.messages import Dialect, Profile
+from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.steps import Steps
 from tasks_app import ids
@@ -83,8 +83,8 @@ class Worker:
         self._starts_on_offer = starts_on_offer
         by_name = {(handler.name, handler.version): handler for handler in handlers}
         reconcilers = {key: handler.reconciler for key, handler in by_name.items() if handler.reconciler}
-        profile = Profile(name, SLOTS, SLOTS, queue_ids, list(by_name), steps=True, reconcilers=reconcilers)
-        self._open_session(client.credentials.token, parse_client_message(profile.hello(SLOTS, None, Dialect.CURRENT)))
+        profile = Profile(name, SLOTS, SLOTS, queue_ids, list(by_name), reconcilers=reconcilers)
+        self._open_session(client.credentials.token, parse_client_message(profile.hello(SLOTS, None)))
 
     def _open_session(self, token, hello):
         principal, connection_id = credentials.authenticate(token), ids.new_id(process_now_us())
@@ -193,7 +193,7 @@ class Worker:
         if not attempt.has_lease and attempt.report.outcome not in ("SUCCEEDED", "FAILED"):
             attempt.report = lost("LEASE_LOST", "it ended after it had lost its lease")
         lease = attempt.offer["attempt_id"], attempt.offer["fencing_token"]
-        answer = self._send("finish", attempt.report.item(*lease, with_retry_request=True, with_wait_cause=True))
+        answer = self._send("finish", attempt.report.item(*lease))
         if answer["status"] == "INVALID" and attempt.has_lease:
             self._send("finish", Report("FAILED", code="REPORT_REFUSED", retryable=False).item(*lease))
         self.attempts.remove(attempt)

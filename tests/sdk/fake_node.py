@@ -68,6 +68,7 @@ class FakeNode:
         self.proxy_responses: deque[tuple[int, str]] = deque()  # likewise, with a status and a body
         self.recorded: list[wire.StepItem] = []
         self.close_at_hello: deque[int] = deque()  # the next hellos are answered with these close codes
+        self.hello_errors: deque[str] = deque()  # the next hellos are refused with these messages
         self.resume = True
         self.policy = Policy.AGED  # only for checking hellos
         self.requeues_released = False  # A released task is offered again, under the same attempt id.
@@ -182,6 +183,11 @@ class FakeNode:
     async def _hello(self, websocket: ServerConnection, hello: wire.Hello) -> None:
         hello.check_policy(self.policy)
         self.hellos.append(hello)
+        if self.hello_errors:
+            error = {"type": "error", "code": "PROTOCOL_ERROR", "message": self.hello_errors.popleft()}
+            await websocket.send(json.dumps(error))
+            await websocket.close(4400)
+            return
         if self.close_at_hello:
             await websocket.close(self.close_at_hello.popleft())
             return

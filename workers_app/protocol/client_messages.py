@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge, require_range
 from tasks_app.ids import is_id
+from tasks_app.release import VERSION
 from tasks_app.rules import attempt_items
 from tasks_app.rules.attempt_items import (
     NO_TOKEN,
@@ -41,6 +42,7 @@ T = TypeVar("T")
 
 SUBPROTOCOL: Final = "orbit.worker.v1"
 PROTOCOL_VERSION: Final = 1
+MINOR_VERSION_PATTERN: Final = r"^[0-9]{1,4}\.[0-9]{1,4}$"
 SEQ_MAX: Final = 2**63 - 1
 LOG_LINES_DROPPED_MAX: Final = 1_000_000
 _FENCING_TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
@@ -232,10 +234,11 @@ def _hello(node: JsonNode) -> Hello:
     fields = read_object(
         node,
         required=("type", "protocol", "worker_name", "capacity", "queues", "handlers"),
-        optional=("normal_reserved_slots", "session_id", "sdk", *_HELLO_FLAGS),
+        optional=("normal_reserved_slots", "session_id", "sdk", "min_server_version", *_HELLO_FLAGS),
     )
     if fields.required_integer("protocol") != PROTOCOL_VERSION:
         raise InvalidArgument.field("protocol", f"must be {PROTOCOL_VERSION}")
+    _check_server_version(fields.string("min_server_version"))
     elements = fields.required_elements("queues", at_least=1, at_most=limits.HELLO_QUEUES_MAX)
     queues = tuple(map(read_string, elements))
     for element in elements:
@@ -267,6 +270,18 @@ def _hello(node: JsonNode) -> Hello:
         session_id=fields.identity("session_id"),
         sdk=_printable(fields, "sdk", limits.SDK_NAME_LENGTH_MAX) if fields.string("sdk") else None,
     )
+
+
+def _check_server_version(minimum: str | None) -> None:
+    """Refuses a worker that needs a newer server, before it is offered a task."""
+    if minimum is None:
+        return
+    if not re.fullmatch(MINOR_VERSION_PATTERN, minimum):
+        raise InvalidArgument.field("min_server_version", "must be a major and a minor version, such as 2.0")
+    needed = [int(number) for number in minimum.split(".")]
+    own = [int(number) for number in VERSION.split(".")[:2]]
+    if own < needed:
+        raise InvalidArgument.field("min_server_version", f"this server has version {VERSION}; upgrade the server")
 
 
 def _resize(seq: int, fields: Fields) -> Resize:

@@ -22,7 +22,13 @@ from tasks_app.rules.endings import DRAIN_EXPIRED, Report
 from tasks_app.states import LEASED, Finding, InquiryKind, Policy, TaskState
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import BOOLEAN, STRING, Schema, described, exact_object, integer, open_object, ref
-from workers_app.protocol.client_messages import LOG_LINES_DROPPED_MAX, PROTOCOL_VERSION, SEQ_MAX, SUBPROTOCOL
+from workers_app.protocol.client_messages import (
+    LOG_LINES_DROPPED_MAX,
+    MINOR_VERSION_PATTERN,
+    PROTOCOL_VERSION,
+    SEQ_MAX,
+    SUBPROTOCOL,
+)
 from workers_app.protocol.closing import CLOSE_CODES, ERROR_CODES, CloseCode
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
@@ -229,6 +235,9 @@ def _hello(flag: Schema) -> Schema:
             ),
             "session_id": ref("id"),
             "sdk": _text(limits.SDK_NAME_LENGTH_MAX),
+            "min_server_version": described(
+                {"type": "string", "pattern": MINOR_VERSION_PATTERN}, "An older server refuses the worker."
+            ),
         },
     )
 

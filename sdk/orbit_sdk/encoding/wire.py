@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, invalid_value_path
 from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.server_age import UPGRADE_ADVICE, suggests_older_server
 from orbit_sdk.encoding.trace_context import trace_headers
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
 from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response
@@ -133,6 +134,8 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
             # An unknown path may mean that the base URL is wrong. `explain_path` returns the likely mistake, or None.
             if refusal.message.startswith("no such path") and (mistake := explain_path(response.server_url)):
                 refusal = replace(refusal, message=f"{refusal.message}: {mistake}")
+            elif suggests_older_server(refusal.message):
+                refusal = replace(refusal, message=f"{refusal.message} ({UPGRADE_ADVICE})")
             raise api_error(status=status, request_id=request_id, server_url=response.server_url, **vars(refusal))
     raise UnverifiableResponse("the body does not match the status", status=status, request_id=request_id)
 

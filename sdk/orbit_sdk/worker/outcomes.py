@@ -180,20 +180,13 @@ class Report:
     snooze_ms: int | None = None
     hold: str | None = None
 
-    def item(
-        self, attempt_id: str, fencing_token: str, *, with_retry_request: bool = False, with_wait_cause: bool = False
-    ) -> str:
-        """Return the item of a `finish` message, as JSON text.
-
-        Older servers refuse some members, so the caller says which ones the server accepts. `with_retry_request` allows
-        `retry_requested`. `with_wait_cause` allows `error` and `postponed` in the report of a wait.
-        """
+    def item(self, attempt_id: str, fencing_token: str) -> str:
+        """Return the item of a `finish` message, as JSON text."""
         text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
         if self.result is not None:
             text += f',"result":{self.result}'
-        if self.wait is None or with_wait_cause:
-            text += self.error_field
-        if self.is_postponed and with_wait_cause:
+        text += self.error_field
+        if self.is_postponed:
             text += ',"postponed":true'
         if self.wait is not None:
             text += f',"wait":{self.wait}'
@@ -202,7 +195,7 @@ class Report:
             text += f',"snooze":{{"after_ms":{self.snooze_ms}{hold}}}'
         if self.outcome == "FAILED":
             text += f',"retryable":{"true" if self.retryable else "false"}'
-            if self.retry_requested and with_retry_request:
+            if self.retry_requested:
                 text += ',"retry_requested":true'
             if self.retry_after_ms is not None:
                 text += f',"retry_after_ms":{self.retry_after_ms}'
@@ -324,12 +317,6 @@ def failure(code: str, message: str, *, retryable: bool, details: Any = None) ->
     """Return a FAILED report whose message and details are within Orbit's limits."""
     code, message = _clean_code(code), clean_message(message)
     return Report("FAILED", code=code, message=message, details=_details(details), retryable=bool(retryable))
-
-
-def refused_snooze(after_ms: int) -> Report:
-    """Return the report that replaces a snooze if the server does not support it."""
-    refusal = failure("SERVER_TOO_OLD", "Snooze needs a newer version of the Orbit server", retryable=True)
-    return replace(refusal, retry_after_ms=after_ms, retry_requested=True)
 
 
 def lost(code: str, message: str) -> Report:

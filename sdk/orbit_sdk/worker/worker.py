@@ -377,7 +377,6 @@ class Worker:
             handlers=[(handler.name, handler.version) for handler in self.handlers],
             resource_keys=self.resource_keys,
             normal_reserved_slots=self._normal_reserved_capacity(),
-            steps=any(handler.steps for handler in self.handlers),
             max_starts=None if self._recycling is None else self._recycling.max_tasks,
             replaces_children=any(pool.routine.has_limits for pool in self._settings.pools.values()),
             keeps_reserve=self._keeps_reserve and self.prefetch == self.concurrency,

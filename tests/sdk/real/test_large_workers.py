@@ -5,7 +5,6 @@ import pytest
 from orbit_sdk import ConfigError, OrbitClient, SubmitTask, Worker
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.session.messages import Dialect, Profile
 
 
 @pytest.mark.parametrize("policy", ["aged", "strict"])
@@ -32,11 +31,3 @@ def test_handler_names_that_exceed_a_frame_are_refused_at_registration():
     with pytest.raises(ConfigError, match="names of a worker's handlers must fit"):
         for number in range(HELLO_HANDLERS_MAX):
             handlers.add(lambda ctx, payload: None, name=f"{'任' * 120}{number}", version="v1")
-
-
-def test_a_refusal_by_an_older_node_names_its_limits(caplog):
-    profile = Profile("large", 1, 1, ["0" * 32], [(f"task_{number}", "v1") for number in range(257)])
-
-    profile.hello(1, None, Dialect.OLDEST)
-
-    assert "257 handlers" in caplog.text and "upgrade the node" in caplog.text

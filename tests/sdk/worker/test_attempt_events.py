@@ -85,40 +85,33 @@ def test_a_lease_that_expires_before_the_timeout_is_logged_as_lost(caplog: pytes
     assert "lost its lease" in line
 
 
-@pytest.mark.parametrize("is_supported", [True, False])
-def test_a_retry_request_is_sent_only_to_a_node_that_supports_it(is_supported: bool) -> None:
+def test_a_retry_request_is_sent() -> None:
     session = Session()
-    session.protocol.connection.accepts_retry_requests &= is_supported
     session.occupy_slot()
 
     session.protocol.report(session.executed[0], Report("FAILED", code="RETRY", retry_requested=True))
 
-    assert ("retry_requested" in session.sent()[0]["items"][0]) == is_supported
+    assert session.sent()[0]["items"][0]["retry_requested"] is True
 
 
-@pytest.mark.parametrize("is_supported", [True, False])
 @pytest.mark.parametrize(("member", "cause"), [("error", {"code": "OSError"}), ("postponed", {"is_postponed": True})])
-def test_the_cause_of_a_wait_is_sent_only_to_a_node_that_supports_it(is_supported, member, cause) -> None:
+def test_the_cause_of_a_wait_is_sent(member, cause) -> None:
     session = Session()
-    session.protocol.connection.accepts_wait_causes &= is_supported
     session.occupy_slot()
 
     session.protocol.report(session.executed[-1], Report("WAITING", wait='{"until":"2030-01-01T00:00:00Z"}', **cause))
 
     (item,) = session.sent()[0]["items"]
-    assert (item["outcome"], member in item) == ("WAITING", is_supported)
+    assert (item["outcome"], member in item) == ("WAITING", True)
 
 
-def test_a_loss_is_not_resent_to_an_older_node_but_its_successor_starts() -> None:
+def test_the_report_of_a_loss_starts_the_successor() -> None:
     session = Session()
     session.run_short_tasks()
     session.occupy_slot()
     successor = session.offer()
+
     session.protocol.report(session.executed[-1], lost("PROCESS_DIED", "killed"))
+
     (item,) = session.sent()[0]["items"]
     assert (item["outcome"], item["next"]) == ("LOST", successor)
-
-    session.connect(loss_reports=False)
-
-    assert [(message["type"], message["items"]) for message in session.sent()] == [("start", [successor])]
-    assert session.events[-1][0] == "left_to_its_lease"

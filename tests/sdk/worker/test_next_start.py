@@ -32,8 +32,8 @@ def test_short_tasks_make_the_worker_ask_for_a_reserve(busy: Session) -> None:
     assert busy.resizes[-1] == (7, 6)
 
 
-@pytest.mark.parametrize("options", [{"policy": Policy.STRICT}, {"start_next": False}, {"keeps_reserve": False}])
-def test_there_is_no_reserve_unless_namespace_node_and_worker_allow_it(options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("options", [{"policy": Policy.STRICT}, {"keeps_reserve": False}])
+def test_there_is_no_reserve_unless_namespace_and_worker_allow_it(options: dict[str, Any]) -> None:
     session = Session(**options)
 
     session.run_short_tasks()
@@ -99,17 +99,6 @@ def test_the_successor_is_resent_with_the_finish(busy: Session, failure: str) ->
     assert again["items"][0]["next"] == reserved
     busy.answer(again, "ALREADY")
     assert busy.has_run(reserved)
-
-
-def test_an_older_node_gets_the_successor_in_a_start_after_the_finish(busy: Session) -> None:
-    _, reserved = finish_with_successor(busy)
-
-    busy.connect(start_next=False)
-
-    (finish,) = (message for message in busy.sent() if message["type"] != "renew")
-    assert "next" not in finish["items"][0]
-    busy.answer(finish, "ALREADY")
-    assert [(message["type"], message["items"]) for message in busy.sent()] == [("start", [reserved])]
 
 
 def test_a_task_that_was_started_ahead_runs_as_soon_as_the_handler_ends(busy: Session) -> None:
@@ -218,8 +207,8 @@ def test_an_explicit_prefetch_keeps_its_reservations_and_starts_them_with_a_fini
     assert [message["items"][0]["next"] for message in session.sent()] == [reserved]
 
 
-def reconnect_holding(session: Session, *items: dict[str, str], start_next: bool = True) -> list[Message]:
-    session.connect(start_next=start_next, held=[{**item, "task_id": "t", "state": "RUNNING"} for item in items])
+def reconnect_holding(session: Session, *items: dict[str, str]) -> list[Message]:
+    session.connect(held=[{**item, "task_id": "t", "state": "RUNNING"} for item in items])
     return session.sent()
 
 
@@ -235,7 +224,3 @@ def test_a_missed_offer_is_returned_but_an_abandoned_attempt_is_not() -> None:
     session.answer(release, "RELEASED")
 
     assert session.protocol.idle
-
-
-def test_a_missed_offer_is_not_returned_to_a_node_that_cannot_take_it() -> None:
-    assert reconnect_holding(Session(), {"attempt_id": "f" * 32, "fencing_token": "1"}, start_next=False) == []

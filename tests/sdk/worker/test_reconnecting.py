@@ -221,27 +221,28 @@ def test_a_protocol_error_again_and_again_ends_the_worker(node: FakeNode, worker
     node.close_at_hello.extend([4400] * 5)
 
     assert "4400" in refusal_of(worker)
-    assert len(node.hellos) == 2 + 3, "the first two may have said something that an older server does not know"
+    assert len(node.hellos) == 3
 
 
-def test_a_server_that_knows_no_start_on_offer_is_asked_without_it(node: FakeNode, worker: Worker) -> None:
+def test_errors_in_the_handshake_cost_the_worker_no_feature(node: FakeNode, worker: Worker) -> None:
     node.close_at_hello.extend([4400, 4400])
 
     assert_runs_once(node, worker)
-    assert [hello.start_on_offer for hello in node.hellos] == [True, True, False]
+
+    hello = node.hellos[-1]
+    assert (hello.inquiries, hello.late_results, hello.logs, hello.start_on_offer) == (True, True, True, True)
 
 
-def test_a_server_without_inquiries_keeps_its_other_features(
-    node: FakeNode, worker: Worker, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("reason", ["is not a known field", "this server has version 1.0.0; upgrade the server"])
+def test_a_worker_waits_for_the_upgrade_of_an_older_server(
+    node: FakeNode, worker: Worker, caplog: pytest.LogCaptureFixture, reason: str
 ) -> None:
-    worker.handler("charge", reconcile=lambda ctx, payload: None)(lambda ctx, payload: None)
-    node.close_at_hello.append(4400)
+    node.handshake_status.append(503)  # An outage that was logged must not hide the advice.
+    node.hello_errors.extend([f"min_server_version: {reason}"] * 3)
 
     assert_runs_once(node, worker)
 
-    features = [(hello.inquiries, hello.late_results, hello.logs) for hello in node.hellos]
-    assert features == [(True, True, True), (False, False, True)]
-    assert "too old to ask whether interrupted work took effect, for charge" in caplog.text
+    assert caplog.text.count("upgrade the server") == 1
 
 
 def test_a_rotated_token_is_taken_up(node: FakeNode, tmp_path: Path) -> None:

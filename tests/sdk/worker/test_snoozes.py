@@ -118,14 +118,3 @@ def test_a_hold_returns_the_offers_of_its_queue_until_the_node_knows_of_it():
     assert session.events[-1][1]["waits_for"] == "5 s (snoozed, hold=queue)"
     session.end_handler()
     assert session.has_run(session.offer(started=True, queue_id="a"))
-
-
-def test_an_older_node_gets_a_failure_that_names_the_cause():
-    session = Session()
-    session.connect(snoozes=False)
-    session.occupy_slot(queue_id="a")
-
-    session.protocol.report(session.executed[-1], HOLD)
-
-    (item,) = session.sent()[0]["items"]
-    assert (item["outcome"], item["error"]["code"], item["retry_after_ms"]) == ("FAILED", "SERVER_TOO_OLD", 5000)

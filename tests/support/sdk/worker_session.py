@@ -18,7 +18,7 @@ LEASE_UNTIL = "2999-01-01T00:00:00Z"
 class Session:
     """A connected worker with one slot. This class is also the protocol's host."""
 
-    def __init__(self, *, policy: Policy = Policy.AGED, start_next: bool = True, **profile: Any) -> None:
+    def __init__(self, *, policy: Policy = Policy.AGED, **profile: Any) -> None:
         defaults = {"concurrency": 1, "capacity": 1, "keeps_reserve": True}
         self.protocol = WorkerProtocol(Profile("w", queue_ids=[QUEUE], handlers=[], **defaults | profile), self)
         self.policy = policy
@@ -27,7 +27,7 @@ class Session:
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.resizes: list[tuple[int, int]] = []
         self._offers = 0
-        self.connect(start_next=start_next)
+        self.connect()
 
     def execute(self, attempt: Attempt) -> None:
         self.executed.append(attempt)
@@ -38,13 +38,11 @@ class Session:
     def log_event(self, event: str, **fields: Any) -> None:
         self.events.append((event, fields))
 
-    def connect(self, *, start_next: bool = True, **features: Any) -> None:
+    def connect(self, **members: Any) -> None:
         self.protocol.disconnected()
         self.protocol.connected(self.now)
         message = json.loads(welcome(namespace_policy=self.policy))
-        if not start_next:
-            del message["start_next"]
-        self.receive(message | features)
+        self.receive(message | members)
 
     def receive(self, message: Message) -> None:
         self.protocol.receive(json.dumps(message), self.now)

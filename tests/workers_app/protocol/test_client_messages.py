@@ -134,6 +134,7 @@ SPOILED: list[tuple[str, Frame]] = [
     ("hello with seq", hello(seq=5)),
     ("hello unknown field", hello(queue=QUEUE_ID)),
     ("hello field in another case", hello(SDK="x")),
+    ("min_server_version with a patch number", hello(min_server_version="2.0.0")),
     ("protocol 2", hello(protocol=2)),
     ("protocol a string", hello(protocol="1")),
     ("worker_name empty", hello(worker_name="")),
@@ -491,3 +492,10 @@ def test_codec_and_schema_agree_on_frames_spoiled_in_one_place(data: st.DataObje
         name = data.draw(_words)
         parent[name] = parent.pop(place[-1]) if act == "rename" else value
     assert _is_clean(frame) == fits_schema(frame)
+
+
+def test_a_worker_that_needs_a_newer_server_is_refused() -> None:
+    assert parse(hello(min_server_version="1.10")) == parse(hello())
+
+    with pytest.raises(ProtocolError, match=r"min_server_version: .* upgrade the server"):
+        parse(hello(min_server_version="10.0"))

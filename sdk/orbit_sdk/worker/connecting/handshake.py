@@ -26,7 +26,7 @@ from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response, is_login_page
 from orbit_sdk.errors import ConnectionLost, OrbitError
 from orbit_sdk.limits import FRAME_BYTES_MAX
-from orbit_sdk.version import USER_AGENT
+from orbit_sdk.version import MIN_SERVER_VERSION, USER_AGENT
 from orbit_sdk.worker.running.system.forks import detach_on_fork
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 
@@ -74,6 +74,7 @@ class Connector:
         self._log_event = log_event
         self._tried_urls: set[str] = set()  # Since the last `welcome`.
         self._reachable = True  # False once an outage was logged, so that it is logged only once.
+        self._old_urls: set[str] = set()  # The servers that were logged as too old, since the last `welcome`.
         self._violations = 0  # Consecutive protocol errors.
 
     async def open(self) -> ClientConnection:
@@ -113,9 +114,13 @@ class Connector:
         """Note that the server has accepted the worker."""
         self._reachable = True
         self._tried_urls.clear()
+        self._old_urls.clear()
 
     def on_failure(self, failure: ConnectionFailure) -> None:
         """Handle a lost or refused connection. Raises WorkerRefused if reconnecting cannot help."""
+        if self._protocol.connection.is_server_too_old:
+            self._log_old_server()  # The worker keeps trying, so that it starts after the server's upgrade.
+            return
         code = failure.code
         was_established = self._protocol.connection.is_established
         if code in _CREDENTIAL_REFUSED:
@@ -124,10 +129,6 @@ class Connector:
                 raise self._refused(failure, "the credential is invalid or no longer valid")
         elif code in _FORBIDDEN:
             raise self._refused(failure, failure.reason)
-        elif code == PROTOCOL_ERROR and not was_established and self._protocol.fall_back_to_old_hello():
-            # The server may be older. `fall_back_to_old_hello` has removed newer fields from the next `hello`. It
-            # returns False once none are left to remove.
-            return
         elif code == PROTOCOL_ERROR:
             self._violations += 1
             if self._violations >= VIOLATIONS_MAX:
@@ -142,6 +143,12 @@ class Connector:
         elif self._reachable:
             self._reachable = False
             self._log_event("unreachable", url=self.credentials.url, reason=failure.reason)
+
+    def _log_old_server(self) -> None:
+        url = self.credentials.url
+        if url not in self._old_urls:
+            self._old_urls.add(url)
+            self._log_event("node_too_old", url=url, version=MIN_SERVER_VERSION)
 
     async def choose_node(self) -> None:
         """Switch to a server that has not been tried yet, if the worker can look servers up.

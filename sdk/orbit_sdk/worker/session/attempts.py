@@ -141,12 +141,12 @@ class StepReport:
         self._result = text if event == "DONE" else None
         self.committed: Future[None] = Future()
 
-    def item(self, *, node_inquires: bool) -> str:
-        """Return the item of a `step` message, as JSON text. `node_inquires`: the server supports inquiries."""
+    def item(self) -> str:
+        """Return the item of a `step` message, as JSON text."""
         fields = f',"name":{encode_text(self.name)},"event":"{self.event}"'
         if self._result is not None:
             fields += f',"result":{self._result}'
-        if self.reconcile is not None and node_inquires:
+        if self.reconcile is not None:
             fields += f',"reconcile":{self.reconcile}'
         return f"{self.attempt.lease_item[:-1]}{fields}}}"  # The fields go before the item's closing brace.
 

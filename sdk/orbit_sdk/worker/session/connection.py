@@ -1,8 +1,7 @@
 """Defines the state that `WorkerProtocol` keeps for one connection to a server. Each connection gets a new one.
 
-The worker opens a connection with the message `hello`. The server's reply, `welcome`, says which optional parts of the
-protocol it supports. The worker later reports each attempt's outcome in a `finish`, and changes its capacity with a
-`resize`.
+The worker opens a connection with the message `hello`. The server accepts it with `welcome`. The worker later
+reports each attempt's outcome in a `finish`, and changes its capacity with a `resize`.
 """
 
 import enum
@@ -38,16 +37,8 @@ class Connection:
     announced_capacity: int | None = None
     announced_reserve: int = 0  # How many of those are the reserve.
 
-    # What the server supports, according to its `welcome`.
-    accepts_logs: bool = False
-    # The server can start the next attempt as part of a `finish`. Such a server also supports a reserve, and takes back
-    # offers that it has already started.
-    starts_next: bool = False
-    inquires: bool = False  # The server supports inquiries, and results that arrive after their lease is lost.
-    accepts_retry_requests: bool = False  # The server lets a `finish` say that the handler asked for a retry.
-    accepts_loss_reports: bool = False  # The server supports the outcome LOST: a handler ended without a result.
-    accepts_wait_causes: bool = False  # The server lets a `finish` with the outcome WAITING say why the task waits.
-    accepts_snoozes: bool = False
+    accepts_logs: bool = False  # A server that is set to keep no task logs accepts none.
+    is_server_too_old: bool = False  # The server has refused the `hello`, because it is older than this SDK.
 
     # The connection was opened after the worker had drained, only to report attempts that have lost their lease. The
     # worker sends no `drain` on it, because the server would then close it.

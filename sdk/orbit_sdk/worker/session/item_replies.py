@@ -138,8 +138,7 @@ class ItemReplies:
         else:
             self._on_report_rejected(attempt, item)
         if attempt.successor is not None and attempt.attempt_id not in self._slots:
-            # The successor was not started with this `finish`, so it needs a `start` of its own. Either the report was
-            # rejected permanently, or it was resent to a server that does not support `next`.
+            # The report was rejected permanently, so its successor was not started and needs a `start` of its own.
             self._outgoing.starts.append(attempt.successor)
 
     def _on_late_finished(self, attempt: Attempt, status: str) -> None:

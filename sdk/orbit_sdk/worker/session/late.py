@@ -13,7 +13,7 @@ from orbit_sdk.worker.session.attempts import Attempt, StepReport
 class LateWork:
     """The handlers and reports of one session that have outlasted their leases."""
 
-    are_results_accepted: bool = False  # The worker has `late_results` on, and its latest server supports them.
+    are_results_accepted: bool = False  # The worker has `late_results` on.
     # The attempts whose handlers still run. The worker keeps sending renewals for them. The server refuses each, but
     # learns that the handler still runs, so that the task's retry, or the next task with its key, must wait.
     running: set[Attempt] = field(default_factory=set)

@@ -8,7 +8,6 @@ as text. They start from an attempt's `lease_item`, the JSON object with its id 
 drops the closing brace, so that more members can follow.
 """
 
-import enum
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,11 +15,10 @@ from typing import Any, TypeVar
 
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
-from orbit_sdk.version import VERSION
+from orbit_sdk.version import MIN_SERVER_VERSION, VERSION
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.handlers import Reconciler
 from orbit_sdk.worker.handling.logs import LogBuffer
-from orbit_sdk.worker.reporting.events import logger
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # The server limits the unanswered frames. Other requests leave 16 for renewals and heartbeats, which must never wait.
@@ -31,7 +29,6 @@ _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
 _DROPPED_MAX = 1_000_000  # The cap on the count of dropped log lines in one item.
-_OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # The limits of older servers.
 _REPLY_TYPES = {
     "start": "started",
     "renew": "renewed",
@@ -53,17 +50,6 @@ class ProtocolViolation(Exception):
     """The server broke the protocol; the connection must be closed."""
 
 
-class Dialect(enum.IntEnum):
-    """Which fields a `hello` has.
-
-    An older server refuses a `hello` with fields that it does not know. The worker then tries the next dialect.
-    """
-
-    CURRENT = 0
-    WITHOUT_INQUIRIES = 1
-    OLDEST = 2  # Also without the optional fields that the first servers lack, such as `logs`.
-
-
 @dataclass(frozen=True)
 class Profile:
     """What a worker announces in `hello`."""
@@ -75,7 +61,6 @@ class Profile:
     handlers: Sequence[tuple[str, str]]  # The name and the version of each.
     resource_keys: bool = True  # Whether it takes tasks that have a resource key.
     normal_reserved_slots: int = 0  # The part of `capacity` that tasks with a priority above 0 may not use.
-    steps: bool = False  # A handler records steps, so the server must support them.
     max_starts: int | None = None  # The worker starts no more attempts than this.
     replaces_children: bool = False  # Child processes are recycled, so a slot is regularly unavailable.
     keeps_reserve: bool = False  # The worker may take a few tasks beyond `capacity` while its tasks are short.
@@ -84,67 +69,50 @@ class Profile:
     # The reconcile functions, by their handler's name and version.
     reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)
 
-    def hello(self, capacity: int, session_id: str | None, dialect: Dialect, *, may_start: bool = True) -> str:
+    def hello(self, capacity: int, session_id: str | None, *, may_start: bool = True) -> str:
         """Return the first message on a connection. With `may_start`, the server may start tasks with their offers."""
-        is_current = dialect is Dialect.CURRENT
-        for_old_server = dialect is Dialect.OLDEST
-        if for_old_server:
-            self._log_if_above_old_limits()
-        # The application's version is part of `sdk`, because servers refuse members that they do not know.
         application = "" if self.app_version is None else f" app/{self.app_version}"
-        message = {
-            "type": "hello",
-            "protocol": 1,
-            "worker_name": self.worker_name,
-            "capacity": capacity,
-            "queues": list(self.queue_ids),
-            "handlers": self._handler_items(dialect),
-            "resource_keys": self.resource_keys,
-            "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),  # Urgent tasks keep a slot.
-            "sdk": f"orbit-sdk/{VERSION} python{application}",
-        }
         # With `start_on_offer`, the worker promises to run each offered task at once. It cannot promise that if it
         # prefetches tasks, if it stops after `max_starts`, or if a slot may have to wait for a new child process.
         has_slot_for_every_offer = (
             self.capacity <= self.concurrency and self.max_starts is None and not self.replaces_children
         )
-        optional = {
-            "session_id": session_id,
-            "start_on_offer": may_start and has_slot_for_every_offer and not for_old_server,
-            "logs": not for_old_server,
-            "steps": self.steps or not for_old_server,  # If a handler needs steps, a server without them must refuse.
-            "inquiries": is_current,
-            "late_results": self.late_results and is_current,
+        message = {
+            "type": "hello",
+            "protocol": 1,
+            "min_server_version": MIN_SERVER_VERSION,
+            "worker_name": self.worker_name,
+            "capacity": capacity,
+            "queues": list(self.queue_ids),
+            "handlers": self._handler_items(),
+            "resource_keys": self.resource_keys,
+            "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),  # Urgent tasks keep a slot.
+            "sdk": f"orbit-sdk/{VERSION} python{application}",
+            "start_on_offer": may_start and has_slot_for_every_offer,
+            "logs": True,
+            "steps": True,
+            "inquiries": True,
+            "late_results": self.late_results,
         }
-        # A member that is false or None is left out, because an older server would refuse its name.
-        return encode_text(message | {name: value for name, value in optional.items() if value})
+        if session_id is not None:
+            message["session_id"] = session_id
+        return encode_text(message)
 
-    def _handler_items(self, dialect: Dialect) -> list[dict[str, Any]]:
+    def _handler_items(self) -> list[dict[str, Any]]:
         """Return the member `handlers` of `hello`."""
         handlers = list(self.handlers)
-        # The built-in flow handler runs chains, groups and chords. It needs steps, which the OLDEST dialect may lack.
-        # It is also left out if the worker's own handlers already fill the list.
+        # The built-in flow handler runs chains, groups and chords. It is left out if the worker's own handlers already
+        # fill the list.
         flow_handler = (FLOW_HANDLER, FLOW_VERSION)
-        if dialect is not Dialect.OLDEST and len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
+        if len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
             handlers.append(flow_handler)
         items = []
         for name, version in handlers:
             item: dict[str, Any] = {"handler": name, "handler_version": version}
-            if dialect is Dialect.CURRENT and (name, version) in self.reconcilers:
+            if (name, version) in self.reconcilers:
                 item |= self.reconcilers[name, version].declaration
             items.append(item)
         return items
-
-    def _log_if_above_old_limits(self) -> None:
-        if len(self.handlers) > _OLD_HANDLERS_MAX or len(self.queue_ids) > _OLD_QUEUES_MAX:
-            logger.error(
-                "The node refused a worker with %d handlers and %d queues. Older nodes accept at most %d handlers and "
-                "%d queues: upgrade the node, or divide the tasks among several workers.",
-                len(self.handlers),
-                len(self.queue_ids),
-                _OLD_HANDLERS_MAX,
-                _OLD_QUEUES_MAX,
-            )
 
 
 @dataclass(slots=True)
@@ -250,23 +218,10 @@ def byte_length(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode())
 
 
-def finish_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: bool) -> str:
-    """Return an item of `finish`. The flags say which optional members the server supports."""
+def finish_item(attempt: Attempt) -> str:
+    """Return an item of `finish`. It also starts the attempt's successor, which takes over the slot, if it has one."""
     assert attempt.report is not None  # noqa: S101 (set before it is queued)
-    return attempt.report.item(
-        attempt.attempt_id,
-        attempt.fencing_token,
-        with_retry_request=with_retry_request,
-        with_wait_cause=with_wait_cause,
-    )
-
-
-def finish_and_next_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: bool) -> str:
-    """Return an item of `finish` that also starts the attempt's successor, if it has one.
-
-    The successor is the attempt that takes over the slot.
-    """
-    item = finish_item(attempt, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
+    item = attempt.report.item(attempt.attempt_id, attempt.fencing_token)
     return item if attempt.successor is None else f'{item[:-1]},"next":{attempt.successor.lease_item}}}'
 
 

@@ -7,8 +7,7 @@ in one of three ways:
   STARTED_AHEAD.
 - Otherwise the server has only reserved the task, and the worker must ask to start it. If the `finish` message that
   frees the slot is still unsent, the start is added to that message. The server then commits both together.
-- If there is no such `finish`, or the server is too old for that (`node_starts_next` is false), the worker sends a
-  `start` message.
+- If there is no such `finish`, the worker sends a `start` message.
 
 The other methods *release* offers: they return them to the server, so that another worker can run them.
 """
@@ -33,7 +32,7 @@ class Offers:
         self._outgoing = outgoing
         self._leases = leases
         self._run = run
-        self.reserve: Reserve | None = None  # None unless the worker, the server and the namespace all allow one.
+        self.reserve: Reserve | None = None  # None unless the worker and the namespace both allow one.
         # The attempts that have snoozed with a `hold`. The server may not have committed those holds yet.
         self._holding: list[Attempt] = []
 
@@ -46,10 +45,10 @@ class Offers:
         """When `review_reserve` has work to do next."""
         return math.inf if self.reserve is None else self.reserve.review_at
 
-    def fill_slots(self, now: float, *, node_starts_next: bool) -> None:
+    def fill_slots(self, now: float) -> None:
         """Give each free slot to an offer, and queue the messages that start them."""
         slots = self._slots
-        unsent_finishes = self._outgoing.next_finishes() if node_starts_next else ()
+        unsent_finishes = self._outgoing.next_finishes()
         # A predecessor is a finished attempt whose unsent `finish` can carry the start of an offer.
         predecessors = (attempt for attempt in unsent_finishes if slots.can_hand_over(attempt))
         while (offer := slots.next_offer()) is not None:
@@ -60,9 +59,7 @@ class Offers:
             predecessor = next(predecessors, None)
             if predecessor is not None:
                 slots.hand_over(predecessor, self._begin_start(now))
-            elif slots.has_settled_slot or not node_starts_next:
-                # A settled slot is free by the server's count too. An older server cannot add a start to a `finish`,
-                # so with it the worker does not wait for a slot to settle.
+            elif slots.has_settled_slot:  # A settled slot is free by the server's count too.
                 self._outgoing.starts.append(self._begin_start(now))
             else:
                 return  # The server still counts each free slot as occupied, until it has committed a `finish`.

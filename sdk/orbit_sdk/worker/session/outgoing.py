@@ -7,20 +7,12 @@ queued for a later call.
 
 from collections import deque
 from collections.abc import Iterator
-from functools import partial
 from itertools import islice, takewhile
 from typing import TypeVar
 
 from orbit_sdk.limits import MESSAGE_ITEMS_MAX
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
-from orbit_sdk.worker.session.messages import (
-    WINDOW_BYTES,
-    Requests,
-    finish_and_next_item,
-    finish_item,
-    log_item,
-    release_item,
-)
+from orbit_sdk.worker.session.messages import WINDOW_BYTES, Requests, finish_item, log_item, release_item
 
 T = TypeVar("T")
 
@@ -50,31 +42,23 @@ class Outgoing:
             frames.append(self._requests.batch("start", self.starts, lambda attempt: attempt.lease_item))
         return frames
 
-    def step_frames(self, *, node_inquires: bool) -> list[str]:
-        """Return `step` messages. They name a step's reconcile function only if the server supports inquiries."""
+    def step_frames(self) -> list[str]:
         frames = []
         while self.steps and self._requests.has_room_for("step"):
-            frame = self._requests.batch("step", self.steps, lambda report: report.item(node_inquires=node_inquires))
-            frames.append(frame)
+            frames.append(self._requests.batch("step", self.steps, StepReport.item))
         return frames
 
-    def finish_frames(
-        self, now: float, *, node_starts_next: bool, with_retry_request: bool, with_wait_cause: bool
-    ) -> list[str]:
+    def finish_frames(self, now: float) -> list[str]:
         """Return `finish` messages, which report the outcomes of attempts in the order in which they were queued.
 
-        The flags say which optional fields the server supports. With `node_starts_next`, an item can also start the
-        attempt that the worker runs next, which saves a `start` message.
+        An item can also start the attempt that the worker runs next, which saves a `start` message.
         """
-        encode = finish_and_next_item if node_starts_next else finish_item
-        encode_item = partial(encode, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
-
         # Log lines go before their attempt's `finish`. If A, B and C are queued and B has lines left, only A is sent.
         sendable = deque(takewhile(self._has_no_unsent_logs, self.finishes))
         sendable_count = len(sendable)
         frames = []
         while sendable and self._requests.has_room_for("finish"):
-            frames.append(self._requests.batch("finish", sendable, encode_item, sent_at=now))
+            frames.append(self._requests.batch("finish", sendable, finish_item, sent_at=now))
 
         # `batch` has removed the sent attempts only from the copy.
         sent_count = sendable_count - len(sendable)

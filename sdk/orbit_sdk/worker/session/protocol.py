@@ -30,11 +30,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
+from orbit_sdk.encoding.server_age import suggests_older_server
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import LogBuffer
-from orbit_sdk.worker.outcomes import Report, lost, refused_snooze
+from orbit_sdk.worker.outcomes import Report, lost
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
 from orbit_sdk.worker.session.handler_control import HandlerControl
@@ -43,7 +44,7 @@ from orbit_sdk.worker.session.inquiries import Inquiries
 from orbit_sdk.worker.session.item_replies import ITEM_HANDLERS, ItemReplies
 from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
-from orbit_sdk.worker.session.messages import Dialect, Profile, ProtocolViolation, Request, Requests
+from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests
 from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import Outgoing
 from orbit_sdk.worker.session.renewals import PROGRESS_SECONDS as PROGRESS_SECONDS
@@ -77,18 +78,16 @@ class WorkerProtocol:
         self.paused = False
         self.session_id: str | None = None
         self.node_id = ""
-        self._dialect = Dialect.CURRENT  # Which fields `hello` has. Older servers refuse the newer ones.
-        # Whether the latest server accepted the outcome LOST. `messages_after_exit` needs it after the connection ends.
-        self._accepted_loss_reports = False
         # Attempt IDs grow, so after a reconnect, this shows which of the server's offers never arrived.
         self._greatest_offered_id = ""
 
-        self.connection = Connection()  # The timers, and what the current server supports.
+        self.connection = Connection()  # The timers, and what was agreed with the current server.
         self.slots = Slots(profile.concurrency, profile.max_starts)  # The attempts, and the slots that they occupy.
         self.leases = LeaseClock()
         self._requests = Requests()  # What waits for a reply.
         self._outgoing = Outgoing(self._requests)  # What waits to be sent.
-        self._late = LateWork()  # What remains to be sent about attempts that have lost their lease.
+        # What remains to be sent about attempts that have lost their lease.
+        self._late = LateWork(are_results_accepted=profile.late_results)
         self.inquiries = Inquiries(self._requests, host.log_event)
 
         # Each of these does one job on the state above.
@@ -117,8 +116,8 @@ class WorkerProtocol:
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
-        # Only late results, and the renewals of handlers without a lease, can remain to be sent. If the server accepts
-        # no late results and no such handler runs, the worker need not wait until it is idle.
+        # Only late results, and the renewals of handlers without a lease, can remain to be sent. If late results are
+        # turned off and no such handler runs, the worker need not wait until it is idle.
         has_use_for_connection = self._late.are_results_accepted or bool(self._late.running)
         return self.idle or not has_use_for_connection
 
@@ -130,23 +129,10 @@ class WorkerProtocol:
         self.connection = Connection.opened(now, capacity)
         # A drained worker connects only to report attempts that have lost their lease, and wants no offers.
         self.connection.follows_drain = self.state is State.DRAINED
-        return self.profile.hello(capacity, self.session_id, self._dialect, may_start=not self.draining)
-
-    def fall_back_to_old_hello(self) -> bool:
-        """Omit more of the newer fields from the next `hello`, after a server has refused the last one.
-
-        Returns False if all were already omitted.
-        """
-        if self._dialect is Dialect.OLDEST:
-            return False
-        self._dialect = Dialect(self._dialect + 1)
-        return True
+        return self.profile.hello(capacity, self.session_id, may_start=not self.draining)
 
     def disconnected(self) -> None:
         """End the connection. Attempts are kept, and reconciled with the server after the next `welcome`."""
-        if self.connection.is_established and self._dialect is Dialect.WITHOUT_INQUIRIES:
-            # The server may be restarting for an upgrade, so the next `hello` tries the newest fields again.
-            self._dialect = Dialect.CURRENT
         self.connection = Connection()
         self._requests.clear()
         self.inquiries.disconnected()
@@ -160,55 +146,24 @@ class WorkerProtocol:
         connection, outgoing = self.connection, self._outgoing
         if not connection.is_established:
             return []
-        if not connection.accepts_loss_reports:
-            self._drop_loss_reports()
-        if not connection.accepts_snoozes:
-            self._refuse_snoozes()
         frames = self._renewals.lease_frames(now)
         frames += self._heartbeat_frames(now)
         if now < connection.retry_at:  # The worker is backing off after a failed request.
             return frames
         if self._requests.has_room:
-            self.offers.fill_slots(now, node_starts_next=connection.starts_next)
+            self.offers.fill_slots(now)
         self.offers.review_reserve(now)
         frames += self._renewals.progress_frames(now)
-        frames += outgoing.step_frames(node_inquires=connection.inquires)
+        frames += outgoing.step_frames()
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
-        frames += outgoing.finish_frames(
-            now,
-            node_starts_next=connection.starts_next,
-            with_retry_request=connection.accepts_retry_requests,
-            with_wait_cause=connection.accepts_wait_causes,
-        )
+        frames += outgoing.finish_frames(now)
         frames += outgoing.release_frames()
         frames += outgoing.start_frames()
-        if connection.inquires:
-            takes_work = connection.state is ConnectionState.OPEN and not self.draining and not self.paused
-            frames += self.inquiries.frames(may_take=takes_work)
+        takes_work = connection.state is ConnectionState.OPEN and not self.draining and not self.paused
+        frames += self.inquiries.frames(may_take=takes_work)
         frames += outgoing.drain_frames()
         frames += self._resize_frames()
         return frames
-
-    def _drop_loss_reports(self) -> None:
-        """Drop the queued reports with the outcome LOST, because this server does not support that outcome.
-
-        Such a report says that a handler ended without a result. Without it, the attempt's lease expires instead. This
-        is decided just before sending, because a report may be resent to an older server.
-        """
-        finishes = self._outgoing.finishes
-        losses = [attempt for attempt in finishes if attempt.report is not None and attempt.report.outcome == "LOST"]
-        for attempt in losses:
-            finishes.remove(attempt)
-            self._late.finishes.discard(attempt)
-            self._control.discard(attempt, "left_to_its_lease")
-            if attempt.successor is not None:  # The dropped `finish` would have started it.
-                self._outgoing.starts.append(attempt.successor)
-
-    def _refuse_snoozes(self) -> None:
-        """Replace each queued snooze with a retryable failure, because this server does not support snoozes."""
-        for attempt in self._outgoing.finishes:
-            if attempt.report is not None and attempt.report.snooze_ms is not None:
-                attempt.report = refused_snooze(attempt.report.snooze_ms)
 
     def _heartbeat_frames(self, now: float) -> list[str]:
         if now < self.connection.next_heartbeat_at:
@@ -312,6 +267,8 @@ class WorkerProtocol:
             self.state = State.DRAINED
         elif kind == "inquiries_due":
             self.inquiries.are_due = True
+        elif kind == "error" and not self.connection.is_established and suggests_older_server(message["message"]):
+            self.connection.is_server_too_old = True
         elif kind == "error":
             self._host.log_event("error", code=message["code"], message=message["message"])
         else:
@@ -354,11 +311,9 @@ class WorkerProtocol:
         self.leases.lease_seconds = message["lease_ms"] / 1000
         self.slots.policy = Policy(message["namespace_policy"])
         self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, int(message["max_message_bytes"]))
-        self._note_server_features(message)
-        if self.profile.reconcilers:
-            self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])
+        self.connection.accepts_logs = "log_bytes_max" in message
         # Only the policy AGED allows a reserve. Under STRICT, its tasks could delay a more urgent one.
-        if self.profile.keeps_reserve and self.connection.starts_next and self.slots.policy is Policy.AGED:
+        if self.profile.keeps_reserve and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
         # The session's attempts, as the server sees them.
@@ -372,30 +327,10 @@ class WorkerProtocol:
         )
         if "api_refusal" in message:
             self._host.log_event("api_refused", reason=message["api_refusal"])
-        resumption = Resumption(
-            self._host,
-            self.slots,
-            self._outgoing,
-            self._late,
-            is_draining=self.draining,
-            node_starts_next=self.connection.starts_next,
-        )
+        resumption = Resumption(self._host, self.slots, self._outgoing, self._late, is_draining=self.draining)
         resumption.resume(server_attempts, self._greatest_offered_id, now)
         self._renewals.next_scan_at = now  # Renew the leases at once.
         self._outgoing.is_drain_due = self.draining and not self.connection.follows_drain
-
-    def _note_server_features(self, welcome: Mapping[str, Any]) -> None:
-        """Record which optional parts of the protocol the server supports. An older server omits their members."""
-        self.connection.accepts_logs = "log_bytes_max" in welcome
-        self.connection.starts_next = welcome.get("start_next", False)
-        self.connection.inquires = welcome.get("inquiries", False)
-        self.connection.accepts_retry_requests = welcome.get("retry_requests", False)
-        self.connection.accepts_loss_reports = welcome.get("loss_reports", False)
-        self.connection.accepts_wait_causes = welcome.get("wait_causes", False)
-        self.connection.accepts_snoozes = welcome.get("snoozes", False)
-        self._accepted_loss_reports = self.connection.accepts_loss_reports
-        # A server that supports inquiries also supports late results.
-        self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
 
     # -- Receiving replies
 
@@ -474,7 +409,7 @@ class WorkerProtocol:
         """Queue the `finish` of an attempt that has its lease. Any unsent progress is sent first."""
         self.slots.result_queued(attempt)
         attempt.report = report
-        if report.hold is not None and self.connection.accepts_snoozes:
+        if report.hold is not None:
             self.offers.hold_queue_of(attempt)
         if attempt.progress is None:
             self._outgoing.finishes.append(attempt)
@@ -521,8 +456,6 @@ class WorkerProtocol:
         attempt.step_reports.append(report)
         if report.reconcile is not None:
             attempt.has_reconciled_step = True
-            if self.connection.is_established:
-                self._warn_if_node_is_too_old([f"the step {report.name!r}"])
         # Only a step with `once=True` reports BEGUN. Its result is worth sending even after the lease is lost.
         if report.event == "BEGUN":
             attempt.open_step = report.name
@@ -562,11 +495,11 @@ class WorkerProtocol:
         """
         with_lease = [attempt for attempt in self.slots if attempt.phase is Phase.RUNNING]
         running = deque([*with_lease, *self._late.running])
-        if not running or not self._accepted_loss_reports:
+        if not running:
             return []
         report = lost("DRAIN_EXPIRED", "the task was still running when its worker shut down")
         requests = Requests()
-        messages = [self.profile.hello(1, self.session_id, self._dialect, may_start=False), requests.frame("drain")]
+        messages = [self.profile.hello(1, self.session_id, may_start=False), requests.frame("drain")]
 
         def item_of(attempt: Attempt) -> str:
             return report.item(attempt.attempt_id, attempt.fencing_token)
@@ -580,10 +513,3 @@ class WorkerProtocol:
         self.paused = paused
         if paused:
             self.offers.drop_all()
-
-    # -- Logging
-
-    def _warn_if_node_is_too_old(self, subjects: list[str]) -> None:
-        """Log a warning if the server cannot call the reconcile functions of `subjects` (handlers or steps)."""
-        if not self.connection.inquires:
-            self._host.log_event("node_too_old", node=self.node_id, subjects=subjects)

@@ -10,9 +10,6 @@ The phase of an attempt says what may need resending:
 - RUNNING and REPORTING: it has a lease. In REPORTING, its `finish` is not acknowledged.
 
 `late` has the attempts and steps that have outlasted their leases.
-
-A server can start an attempt with its offer. If `node_starts_next` is true, the server is recent enough to take such an
-attempt back when the worker releases it. The flag is named after another feature that those servers have.
 """
 
 from collections.abc import Mapping
@@ -28,15 +25,12 @@ from orbit_sdk.worker.session.slots import Slots
 class Resumption:
     """Rebuilds the queues of outgoing items after one `welcome`."""
 
-    def __init__(
-        self, host: Host, slots: Slots, outgoing: Outgoing, late: LateWork, *, is_draining: bool, node_starts_next: bool
-    ) -> None:
+    def __init__(self, host: Host, slots: Slots, outgoing: Outgoing, late: LateWork, *, is_draining: bool) -> None:
         self._host = host
         self._slots = slots
         self._outgoing = outgoing
         self._late = late
         self._is_draining = is_draining
-        self._node_starts_next = node_starts_next
 
     def resume(self, server_attempts: Mapping[str, Mapping[str, Any]], greatest_offered_id: str, now: float) -> None:
         """Compare the worker's attempts with the server's, and queue what must be resent.
@@ -59,7 +53,7 @@ class Resumption:
                 if attempt not in successors:
                     outgoing.starts.append(attempt)
             elif attempt.phase is Phase.RELEASING:
-                self._resend_release(attempt)
+                outgoing.releases.append(attempt)
             else:
                 self._resend_reports(attempt, now)
         for attempt_id, item in server_attempts.items():
@@ -73,12 +67,6 @@ class Resumption:
         self._outgoing.steps.extend(report for report in self._late.steps if not report.is_pending)
         for attempt in self._late.running:
             attempt.renew_at = now
-
-    def _resend_release(self, attempt: Attempt) -> None:
-        if self._node_starts_next:
-            self._outgoing.releases.append(attempt)
-        else:  # This server cannot release a started attempt. The previous server may have released it already.
-            self._slots.remove(attempt)
 
     def _resend_reports(self, attempt: Attempt, now: float) -> None:
         """Renew a started attempt at once, and resend its unacknowledged steps and its `finish`."""
@@ -94,7 +82,7 @@ class Resumption:
         if item["state"] == "RESERVED":
             # The task is unknown here, hence `{}`. A release needs only the id and the token.
             self._outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
-        elif was_never_received and self._node_starts_next:
+        elif was_never_received:
             # The server started it with an offer that never arrived, so no handler has run. It is released, because
             # letting its lease expire would use up one of the task's attempts.
             undelivered = Attempt(attempt_id, item["fencing_token"], {}, phase=Phase.RELEASING)

@@ -35,6 +35,8 @@ _RETAINED: Final = {
     "bursts": _("Debounce keys"),
     "unique keys": _("Unique keys"),
     "joined calls": _("Result IDs of joined calls"),
+    "merged calls": _("Calls that share a task"),
+    "merges": _("Links from calls to their shared task"),
     "audit": _("Audit log"),
     "submission audit": _("Audit log of submissions"),
     "bulk": _("Bulk operations"),

@@ -220,12 +220,12 @@ def test_every_list_says_that_there_is_more_and_continues_from_a_cursor(api, orb
     assert "first" in str(api.seen[0].query)
 
 
-def test_cancel_reads_the_revision_unless_it_is_given(api: FakeApi, orbit: Orbit) -> None:
+def test_a_cancel_without_children_reads_the_revision_unless_it_is_given(api: FakeApi, orbit: Orbit) -> None:
     api.task(revision="4", state="RUNNING")
     api.task(revision="5", state="RUNNING", cancel_requested=True)
     api.task(revision="8", state="CANCELED")
 
-    first = orbit(f"task cancel {TASK} --reason no")
+    first = orbit(f"task cancel {TASK} --reason no --no-children")
     second = orbit(f"task cancel {TASK} --revision 7")
 
     assert api.seen[1].json == {"revision": "4", "reason": "no"}

@@ -92,7 +92,8 @@ def record(tx: Tx, namespace_id: str, calls: Sequence[MergingCall]) -> None:
 def lock_unique_keys_of(task_ids: Collection[str]) -> None:
     """Keeps calls from joining these tasks until the transaction ends. It must precede the locks of the tasks."""
     unique = with_ids(Task, task_ids).filter(unique_key__isnull=False)
-    key_ids = [borrowed_keys.key_id(*key) for key in unique.values_list("queue_id", "handler__handler", "unique_key")]
+    keys = unique.values_list("queue_id", "handler__handler", "unique_key")
+    key_ids = [borrowed_keys.key_id(queue_id, handler, key) for queue_id, handler, key in keys if key is not None]
     if key_ids:
         list(with_ids(UniqueKey, key_ids).select_for_update().order_by("pk").values_list("pk"))
 

@@ -8,7 +8,7 @@ import pytest
 
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.databases import driver_problem
-from tasks_app.release import VERSION
+from tasks_app.shared.version import VERSION
 from tests.support.server import ROOT
 from tools.suite.wheels import PACKAGE_FILES, copy_of
 

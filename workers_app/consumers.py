@@ -82,10 +82,6 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         """Waits until the worker has read most of what was sent. Orbit's own server puts this into the scope."""
         await self.scope["wait_for_reader"]()
 
-    async def close(self, code: int, reason: str) -> None:
-        """Closes the socket or refuses the handshake, with a reason. Channels 4.0's own method cannot send one."""
-        await self.base_send({"type": "websocket.close", "code": int(code), "reason": reason})
-
     async def __call__(self, scope: Mapping[str, Any], receive: Any, send: Any) -> None:
         """Calls `connect`, then `receive` for each frame, then `disconnect`.
 

@@ -9,7 +9,7 @@ from django.conf import settings
 from django.core.management import CommandError
 
 from tasks_app.observability import tracing
-from tasks_app.release import VERSION
+from tasks_app.shared.version import VERSION
 
 _ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 

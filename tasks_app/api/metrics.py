@@ -24,7 +24,7 @@ from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import FiringStatus
 from tasks_app.observability import telemetry
-from tasks_app.release import VERSION
+from tasks_app.shared.version import VERSION
 from tasks_app.states import FINAL_STATES, TaskState
 
 _QUEUE = ("application", "namespace", "queue")

@@ -8,7 +8,7 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.credentials import DERIVED_NAME, revoke_credential
 from tasks_app.models import Credential, EventHead, Handler
-from tasks_app.release import VERSION
+from tasks_app.shared.version import VERSION
 from tests.admin.world import START, World, detail, text
 from tests.support.admin.operators import tied
 from tests.support.admin.setup_forms import add, owners

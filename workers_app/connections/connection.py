@@ -206,7 +206,7 @@ class WorkerConnection:
             await asyncio.wait(self._answering, timeout=CLOSE_WAIT_SECONDS)
         if code in closing.ERROR_CODES:
             await self.send(server_messages.error(code=closing.ERROR_CODES[code], message=reason, re=in_reply_to))
-        await self._transport.close(code, reason)
+        await self._transport.close(code.value, reason)
 
     async def lost(self) -> None:
         """Handles the disconnect, and removes the connection from the server."""

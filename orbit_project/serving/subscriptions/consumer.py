@@ -46,10 +46,6 @@ class EventConsumer(AsyncWebsocketConsumer):
     async def disconnect(self, code: Any) -> None:
         self._serving.cancel()
 
-    async def close(self, code: int, reason: str) -> None:
-        """Closes the socket or refuses the handshake, with a reason. Channels 4.0's own method cannot send one."""
-        await self.base_send({"type": "websocket.close", "code": code, "reason": reason})
-
     async def _serve(self) -> None:
         """Accepts the connection, and pushes until it ends. Before the accept, a close code becomes an HTTP status."""
         try:

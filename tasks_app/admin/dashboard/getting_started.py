@@ -21,9 +21,9 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports.attention import filter_by_tenants
 from tasks_app.domain.tenants.credentials import derived_credentials
 from tasks_app.models import Application, Credential, EventHead, Handler, Namespace, Queue, Task
-from tasks_app.release import VERSION
 from tasks_app.shared import celery_calls
 from tasks_app.shared.publication import pip_argument
+from tasks_app.shared.version import VERSION
 from tasks_app.states import Action, TaskState
 
 NEW_INSTALLATION_MAX: Final = 100  # an installation with more queues or unfinished tasks is in use

@@ -10,7 +10,7 @@ from tasks_app.domain.fairness import deferred
 from tasks_app.domain.limits import count_parts
 from tasks_app.domain.upkeep.count_parts import PartUpkeep
 from tasks_app.models import Node
-from tasks_app.release import VERSION
+from tasks_app.shared.version import VERSION
 from tests.tasks_app import factories as f
 
 HOUR_US = 3_600_000_000

@@ -69,7 +69,7 @@ def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
         site.install()
         assert_both_servers_are_named(site.refusal_of(*migrate_command, **environ))
         site.stop_instances()
-        with site.customers.only_ordering():  # As the manual says, reading a result needs a server.
+        with site.customers.only_ordering():  # As the manual says, results and `cancel_all()` need a server.
             assert [server.stop() for server in servers] == [0, 0]
             site.wait_for_orders()
             site.run(*migrate_command, **environ)

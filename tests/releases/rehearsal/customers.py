@@ -38,7 +38,7 @@ class Customers:
         self.orders: list[Order] = []
         self.failures: list[str] = []
         self._ports = list(ports)
-        self._reads_results = True
+        self._has_server = True
         self._ports_lock = threading.Lock()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
@@ -61,11 +61,15 @@ class Customers:
 
     @contextmanager
     def only_ordering(self) -> Iterator[None]:
-        """Places orders and cancels reminders during the block, but reads no results."""
+        """Only places orders during the block. Their reminders are canceled after it."""
         with self._ports_lock:
-            self._reads_results = False
+            self._has_server = False
+            placed = len(self.orders)
         yield
-        self._reads_results = True
+        with self._ports_lock:
+            self._has_server = True
+            for order in self.orders[placed:]:
+                self._cancel_reminder(order.number, self._ports[0])
 
     def _run(self) -> None:
         for number in itertools.count(1):
@@ -73,15 +77,18 @@ class Customers:
                 return
             with self._ports_lock:
                 try:
-                    self._place_order(number, self._ports[number % len(self._ports)])
-                    latest = self.orders[-4::3] if self._reads_results else []
-                    for port, order in itertools.product(self._ports, latest):
-                        self._read_results(order, port)
+                    self._serve(number, self._ports[number % len(self._ports)])
                 except Exception as error:
                     self.failures.append(f"a request for order {number} failed: {error!r}")
 
-    def _place_order(self, number: int, port: int) -> None:
+    def _serve(self, number: int, port: int) -> None:
         self.orders.append(Order(number, request(port, f"orders/{number}/place")))
+        if self._has_server:
+            self._cancel_reminder(number, port)
+            for reading_port, order in itertools.product(self._ports, self.orders[-4::3]):
+                self._read_results(order, reading_port)
+
+    def _cancel_reminder(self, number: int, port: int) -> None:
         request(port, f"orders/{number}/cancel-reminder")
 
     def _read_results(self, order: Order, port: int) -> None:

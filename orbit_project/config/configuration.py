@@ -450,11 +450,11 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
     texts = {trimmed(name): text for name, text in environ.items()} | dict(environ)
     given: dict[str, Any] = {}
     for variable in VARIABLES:
-        text = variable.kind.clean(texts.get(variable.name, ""))
-        if not text:
-            continue  # `ORBIT_NODE_ADDR=` in a compose file means "not set"
+        text = texts.get(variable.name, "")
         try:
-            given[variable.attribute] = variable.kind.parse(text)
+            text = variable.kind.clean(text)
+            if text:  # `ORBIT_NODE_ADDR=` in a compose file means "not set"
+                given[variable.attribute] = variable.kind.parse(text)
         except ValueError as error:
             problems.append(variable.problem(text, error))
     if problems:

@@ -8,7 +8,6 @@ FOUND_LENGTH_MAX: Final = 120
 
 # White space, the byte order mark, and the zero-width space that comes along when text is copied from a web page.
 _PADDING: Final = re.compile(r"\A[\s\ufeff\u200b]+|[\s\ufeff\u200b]+\Z")
-_QUOTE_PAIRS: Final = ('""', "''", "“”", "\u2018\u2019")
 # The password, after `user:`, is matched but not captured. `place` is the host and port, and `rest` is the query or the
 # fragment with its leading ? or #.
 _URL: Final = re.compile(
@@ -32,8 +31,10 @@ def trimmed(text: str) -> str:
 def unquoted(text: str) -> str:
     """The trimmed text without one pair of surrounding quotes, which `docker run --env-file` leaves in place."""
     text = trimmed(text)
+    if text.startswith(("“", "\u2018")):  # Otherwise, the quotes would silently become part of a name or key.
+        raise InvalidValue("Remove the curly quotes.")
     # In text such as "a","b", the outer quotes are not a pair. So the closing quote must not occur in between.
-    is_quoted = len(text) > 1 and text[0] + text[-1] in _QUOTE_PAIRS and text[-1] not in text[1:-1]
+    is_quoted = len(text) > 1 and text[0] + text[-1] in ('""', "''") and text[-1] not in text[1:-1]
     return trimmed(text[1:-1]) if is_quoted else text
 
 

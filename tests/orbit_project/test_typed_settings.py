@@ -42,11 +42,17 @@ def test_invisible_characters_around_any_value_are_ignored(form):
     assert load({name: form.format(text) for name, text in PLAIN.items()}) == load(PLAIN)
 
 
-@pytest.mark.parametrize("form", ['"{}"', "'{}'", "“{}”", '"{}"\r'])
+@pytest.mark.parametrize("form", ['"{}"', "'{}'", '"{}"\r'])
 def test_quotes_around_a_value_are_ignored(form):
     quoted = {name: form.format(text) for name, text in PLAIN.items() if name not in FREE_TEXT}
 
     assert load(PLAIN | quoted) == load(PLAIN)
+
+
+@pytest.mark.parametrize("form", ["“{}”", "\u2018{}\u2019"])
+def test_curly_quotes_around_a_value_are_named(form):
+    for name in PLAIN.keys() - FREE_TEXT:
+        assert "Remove the curly quotes" in error_of(name, form.format(PLAIN[name]))
 
 
 @pytest.mark.parametrize("name", FREE_TEXT)

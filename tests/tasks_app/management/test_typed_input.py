@@ -25,12 +25,9 @@ def can_log_in(rf, name, password):
     return AuthenticationForm(rf.post("/"), {"username": name, "password": password}).is_valid()
 
 
-@pytest.mark.parametrize(
-    ("prefix", "line_end", "encoding"),
-    [("\ufeff", "\r\n", "utf-8"), ("\ufeff", "\r\n", "utf-16-le"), ("\ufeff", "", "utf-16-be"), ("", "\r", "utf-8")],
-)
-def test_the_superuser_can_log_in_however_the_password_file_was_saved(rf, tmp_path, prefix, line_end, encoding):
-    output(*with_superuser(tmp_path, f"{prefix}{PASSWORD}{line_end}".encode(encoding)))
+@pytest.mark.parametrize(("prefix", "line_end"), [("\ufeff", "\r\n"), ("\ufeff", ""), ("", "\r")])
+def test_the_superuser_can_log_in_however_the_password_file_was_saved(rf, tmp_path, prefix, line_end):
+    output(*with_superuser(tmp_path, f"{prefix}{PASSWORD}{line_end}".encode()))
 
     assert can_log_in(rf, "root", PASSWORD)
 
@@ -39,6 +36,7 @@ def test_the_superuser_can_log_in_however_the_password_file_was_saved(rf, tmp_pa
     ("content", "message"),
     [
         (PASSWORD.encode("gbk"), "not UTF-8"),
+        (PASSWORD.encode("utf-16"), "save it as UTF-8"),
         ("correct horse 7".encode("utf-16-le"), "control character"),
         (b"correct horse 7\t\n", "a tab"),
         (b"correct horse 7\x0cmore\n", "control character"),

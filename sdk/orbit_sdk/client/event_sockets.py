@@ -10,8 +10,8 @@ from typing import Any
 from websockets.asyncio.client import connect as async_connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
+from orbit_sdk.client.proxies import proxy_errors, proxy_for
 from orbit_sdk.client.subscriptions import Subscription
-from orbit_sdk.client.tunnels import proxy_errors, proxy_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames, Secret
 from orbit_sdk.encoding.wire import Response
@@ -47,7 +47,7 @@ async def async_frames(
     """The async form of `frames`."""
     with _translated_errors(credentials, subscription):
         with HiddenFrames():
-            websocket = await async_connect(**await asyncio.to_thread(_options, credentials, subscription, seconds))
+            websocket = await async_connect(**_options(credentials, subscription, seconds))
         try:
             while True:
                 async with asyncio.timeout(HEARTBEAT_SECONDS + seconds):
@@ -60,7 +60,7 @@ async def async_frames(
 
 
 def _options(credentials: Credentials, subscription: Subscription, seconds: float) -> dict[str, Any]:
-    """Return the arguments of `connect`. It can block."""
+    """Return the arguments of `connect`."""
     url = credentials.url
     return {
         "uri": url.replace("http", "ws", 1) + subscription.target(),
@@ -69,7 +69,7 @@ def _options(credentials: Credentials, subscription: Subscription, seconds: floa
         "compression": None,
         "open_timeout": seconds,
         "close_timeout": CLOSE_SECONDS,
-        **proxy_options(url, use_proxy=credentials.use_proxy, timeout=seconds),
+        "proxy": proxy_for(url) if credentials.use_proxy else None,
     }
 
 

@@ -1,9 +1,12 @@
 """Chooses the proxy for a node's URL. Clients and workers share this rule, so they take the same route."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
 import httpx2
+from websockets.exceptions import InvalidProxy
 
 from orbit_sdk.errors import ConfigError
 
@@ -25,6 +28,16 @@ def proxy_for(url: str) -> str | None:
     except (httpx2.InvalidURL, ValueError):  # their messages may quote the proxy's password
         raise ConfigError(f"{prefix.upper()}_PROXY is not a valid proxy URL") from None
     return address
+
+
+@contextmanager
+def proxy_errors(url: str) -> Iterator[None]:
+    """Raise ConfigError if websockets cannot use the proxy."""
+    try:
+        yield
+    except (ImportError, InvalidProxy) as error:  # ImportError means a SOCKS proxy without python-socks.
+        # Use only `msg`, because the full error contains the proxy's URL and password.
+        raise ConfigError(f"the proxy for {url} cannot be used: {error.msg}") from None
 
 
 def _is_exempt(host: str, port: int) -> bool:

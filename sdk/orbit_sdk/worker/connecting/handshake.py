@@ -11,15 +11,14 @@ import http.client
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 from websockets import exceptions
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidHandshake, InvalidStatus
 from websockets.typing import Subprotocol
 
+from orbit_sdk.client.proxies import proxy_errors, proxy_for
 from orbit_sdk.client.transport import host_header
-from orbit_sdk.client.tunnels import SUPPORTS_PROXIES, proxy_errors, proxy_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.encoding.redaction import HiddenFrames
@@ -193,10 +192,7 @@ class Connector:
 
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
     """Connect to the server. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
-    find_route = partial(proxy_options, credentials.url, use_proxy=credentials.use_proxy, timeout=open_seconds)
-    # Older releases of `websockets` do not support proxies. For those, `proxy_options` opens the tunnel itself, which
-    # blocks and therefore needs a thread.
-    route = find_route() if SUPPORTS_PROXIES else await asyncio.to_thread(find_route)
+    proxy = proxy_for(credentials.url) if credentials.use_proxy else None
     # `proxy_errors` turns an unusable proxy into a ConfigError. `HiddenFrames` removes the library's stack frames from
     # any exception, because their variables contain the token.
     with proxy_errors(credentials.url), HiddenFrames():
@@ -211,7 +207,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
             ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
             max_size=FRAME_BYTES_MAX,
             max_queue=1024,
-            **route,
+            proxy=proxy,  # Pass None too. Otherwise, websockets looks for a proxy in the environment.
         )
     # A process that a handler forks must not keep this socket open.
     detach_on_fork(websocket.transport.get_extra_info("socket"))

@@ -17,7 +17,6 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge, require_range
 from tasks_app.ids import is_id
-from tasks_app.release import VERSION
 from tasks_app.rules import attempt_items
 from tasks_app.rules.attempt_items import (
     NO_TOKEN,
@@ -32,6 +31,7 @@ from tasks_app.rules.attempt_items import (
 )
 from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Call, Reply
+from tasks_app.shared.version import VERSION
 from tasks_app.states import Finding, Policy
 from tasks_app.wire.json_fields import Fields, read_array, read_identity, read_object, read_string
 from tasks_app.wire.printable import printable_fault

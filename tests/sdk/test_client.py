@@ -481,8 +481,13 @@ INTENT = {"gid": 7, "name": "n", "requester": "r"}
 @in_turn(
     ("act", "status", "request_line", "body"),
     [
-        (lambda c: c.cancel_task(TASK, "3", reason="no"), 200, f"POST {T}:cancel", {"revision": "3", "reason": "no"}),
-        (lambda c: c.cancel_task(TASK, "3"), 200, f"POST {T}:cancel", {"revision": "3"}),
+        (
+            lambda c: c.cancel_task(TASK, "3", reason="no"),
+            200,
+            f"POST {T}:cancel-tree",
+            {"revision": "3", "reason": "no"},
+        ),
+        (lambda c: c.cancel_task(TASK, "3", children=False), 200, f"POST {T}:cancel", {"revision": "3"}),
         (lambda c: c.reconcile_task(TASK, "3", "SUCCEEDED", "seen"), 200, f"POST {T}:reconcile", SETTLED),
         (lambda c: c.reconcile_task(TASK, **SETTLED, result=1), 200, f"POST {T}:reconcile", SETTLED | {"result": 1}),
         (lambda c: c.dismiss_task(TASK, "3", "old"), 200, f"POST {T}:dismiss", {"revision": "3", "reason": "old"}),

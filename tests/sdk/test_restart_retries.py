@@ -33,7 +33,6 @@ def test_a_handle_repeats_the_same_request(api, client, interrupt):
     interrupt()
     handle.signal("go", 1)
     assert api.seen[-1] == api.seen[-2]
-    api.task()
     interrupt()
     handle.cancel()
     assert api.seen[-1] == api.seen[-2]

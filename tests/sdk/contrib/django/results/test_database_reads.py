@@ -316,7 +316,7 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     running.finish("FAILED", error=ERROR, retryable=True)
     running.start()
     child = submit(orbit, parent_task_id=retried, parent_fencing_token=running.offer["fencing_token"])
-    orbit.cancel_task(retried, same_document(orbit, retried)["revision"])
+    orbit.cancel_task(retried, same_document(orbit, retried)["revision"], children=False)
     running.finish("CANCELED")
     replay = orbit.replay_task("replay", retried).task_id
     running.start()
@@ -335,7 +335,12 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     documents = [same_document(orbit, one) for one in (retried, child, replay, lost, superseded, latest, secret)]
 
     assert next(orbit.task_attempts(lost)).late_report.result == [TEXT]
-    assert {field.name for field in fields(Task)}.difference(*documents) == {"raw", "waiting", "contents_hidden"}
+    assert {field.name for field in fields(Task)}.difference(*documents) == {
+        "raw",
+        "waiting",
+        "contents_hidden",
+        "refused",
+    }
 
 
 def test_a_call_that_joined_a_running_task_has_its_result_without_the_entry(orbit, tasks, start):

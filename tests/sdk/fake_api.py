@@ -162,6 +162,12 @@ def batch_item(index: int, status: str = "ACCEPTED", **changes: Any) -> dict[str
     return {"index": index, "status": status, **outcome, **changes}
 
 
+def batch_object(items: list[dict[str, Any]]) -> dict[str, Any]:
+    statuses = [item["status"].lower() for item in items]
+    names = ("accepted", "rejected", "unknown", "not_attempted")
+    return {"items": items, "summary": {name: statuses.count(name) for name in names}}
+
+
 def queue_object(**changes: Any) -> dict[str, Any]:
     times = {"created_at": NOW, "updated_at": NOW}
     return {"queue_id": QUEUE, "name": "reports", "paused": False, "revision": "1", **times, **changes}

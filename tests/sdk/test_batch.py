@@ -6,7 +6,7 @@ import pytest
 
 from orbit_sdk import BatchItem, BatchStatus, InvalidArgument, NotFound, OrbitClient
 from orbit_sdk.errors import ApiError, BatchItemError, ConnectionLost, InvalidRequest, UnverifiableResponse
-from tests.sdk.fake_api import OTHER, QUEUE, FakeApi, a_task, batch_item, failure, receipt_object
+from tests.sdk.fake_api import OTHER, QUEUE, FakeApi, a_task, batch_item, batch_object, failure, receipt_object
 from tests.support.in_turn import in_turn
 
 FIRST, SECOND = batch_item(0), batch_item(1)
@@ -18,9 +18,7 @@ def items(count: int, **changes: Any) -> list[BatchItem]:
 
 
 def answer(*results: dict[str, Any]) -> dict[str, Any]:
-    statuses = [result["status"].lower() for result in results]
-    names = ("accepted", "rejected", "unknown", "not_attempted")
-    return {"items": list(results), "summary": {name: statuses.count(name) for name in names}}
+    return batch_object(list(results))
 
 
 def test_32_items_are_one_request_with_each_key_in_the_body(api: FakeApi, client: OrbitClient) -> None:
@@ -86,6 +84,7 @@ def test_a_batch_that_breaks_a_rule_is_not_sent(api: FakeApi, client: OrbitClien
         answer(FIRST, batch_item(1, "UNKNOWN", error=FULL)),
         answer(FIRST, {**batch_item(1, "UNKNOWN"), "status": "NOT_ATTEMPTED"}),
         {**answer(FIRST, batch_item(1, "REJECTED")), "items": [FIRST, SECOND]},  # the summary does not fit
+        {"items": [FIRST, SECOND]},  # no summary
         {"items": {}},
         {},
     ],
@@ -104,7 +103,7 @@ def test_a_result_that_does_not_fit_the_request_is_not_believed(api: FakeApi, cl
         (failure(404, "NOT_FOUND"), NotFound),
         (None, ConnectionLost),
     ],
-    ids=["refused", "an old server without the route", "lost"],
+    ids=["refused", "not found", "lost"],
 )
 def test_a_failed_batch_is_not_repeated_or_split(api: FakeApi, client: OrbitClient, reply: Any, error: Any) -> None:
     api.always = lambda seen: reply

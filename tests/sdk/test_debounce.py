@@ -10,7 +10,7 @@ from orbit_sdk.app.schedules import app_schedules
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
-from tests.sdk.fake_api import QUEUE, FakeApi, a_task, accepted_object, batch_item
+from tests.sdk.fake_api import QUEUE, FakeApi, a_task, accepted_object, batch_item, batch_object
 
 
 @pytest.fixture
@@ -93,9 +93,9 @@ def test_a_schedule_keeps_the_fairness_key_and_is_not_debounced(app: App, client
 
 def test_a_call_that_is_sent_again_does_not_follow_a_later_one_of_its_burst(api: FakeApi, app: App) -> None:
     index = app.task(name="index", debounce=Debounce(lambda doc, version: doc, 5))(lambda doc, version: None)
-    api.success({"items": [batch_item(0, "UNKNOWN"), batch_item(1)]})
+    api.success(batch_object([batch_item(0, "UNKNOWN"), batch_item(1)]))
     api.success(accepted_object(), 201)
-    api.success({"items": [batch_item(0)]})
+    api.success(batch_object([batch_item(0)]))
 
     index.enqueue_many([(("a", 1), {}), (("b", 1), {}), (("a", 2), {})])
 

@@ -4,7 +4,7 @@ import pytest
 
 from orbit_sdk import BatchItem
 from orbit_sdk.errors import UnverifiableResponse
-from tests.sdk.fake_api import OTHER, a_task, accepted_object, batch_item, task_object
+from tests.sdk.fake_api import OTHER, a_task, accepted_object, batch_item, batch_object, task_object
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_a_receipt_for_another_key_is_not_accepted(api, client, send):
 
 
 def test_a_batch_result_for_another_key_is_not_accepted(api, client):
-    api.success({"items": [batch_item(0, idempotency_key="a"), batch_item(1, idempotency_key="theirs")]})
+    api.success(batch_object([batch_item(0, idempotency_key="a"), batch_item(1, idempotency_key="theirs")]))
 
     with pytest.raises(UnverifiableResponse, match="item 1 belongs to another idempotency key"):
         client.submit_tasks([BatchItem("a", a_task()), BatchItem("b", a_task())])

@@ -17,7 +17,17 @@ from orbit_sdk import (
     chain,
 )
 from orbit_sdk.client.queue_names import make_missing_queues, with_queue_lookup
-from tests.sdk.fake_api import OTHER, QUEUE, FakeApi, a_task, accepted_object, batch_item, failure, queue_object
+from tests.sdk.fake_api import (
+    OTHER,
+    QUEUE,
+    FakeApi,
+    a_task,
+    accepted_object,
+    batch_item,
+    batch_object,
+    failure,
+    queue_object,
+)
 
 ADVICE = "'later' cannot be looked up, because the credential lacks the permission queues:read. Use a credential"
 
@@ -67,7 +77,7 @@ def test_an_app_retries_a_lookup_like_a_submit(api: FakeApi, how: str) -> None:
     send = {"task": task.delay, "flow": chain(task.s()).delay, "many": lambda: task.enqueue_many([((), {})])}[how]
     api.cut()
     api.page(queue_object(name="later"))
-    api.success(*(({"items": [batch_item(0)]}, 200) if how == "many" else (accepted_object(), 201)))
+    api.success(*((batch_object([batch_item(0)]), 200) if how == "many" else (accepted_object(), 201)))
 
     send()
 

@@ -111,7 +111,7 @@ class FailsTwice:
 @pytest.mark.parametrize("has_schedules", [True, False])
 @pytest.mark.parametrize(
     ("failure", "explanation"),
-    [(None, "connection refused"), ((404, "NOT_FOUND"), "too old"), ((403, "PERMISSION_DENIED"), "plans:manage")],
+    [(None, "connection refused"), ((403, "PERMISSION_DENIED"), "plans:manage")],
 )
 def test_a_failed_sync_is_retried_and_logged_once_if_there_are_schedules(
     failure: tuple[int, str] | None,

@@ -48,8 +48,8 @@ _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000  # how long one request waits for new events
 FAILURE_SECONDS = 5.0  # the pause after a failed read
 EVENTS_PER_CHECKPOINT = 20_000
-# Without a checkpoint, a worker starts this many events before the end. A worker before 1.10.0 saved its first
-# checkpoint only after 20,000 events, so the worker that replaces it must look back at least that far.
+# Without a checkpoint, a worker starts this many events before the end. Releases before 1.10.0 stored their first
+# checkpoint only after 20,000 events, so that many may be unread although none is stored.
 LOOK_BACK_EVENTS = 20_000
 _CHECKPOINT_DELAY_MS = 86_400_000  # A day, so that a checkpoint's task is canceled long before it could start.
 

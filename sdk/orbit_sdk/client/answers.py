@@ -62,7 +62,7 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
     """
 
     def verify(answer: Answer) -> Accepted:
-        returned_key = answer.member("idempotency_key", str | None)  # an older server sends none
+        returned_key = answer.member("idempotency_key", str | None)  # The API declares it optional.
         if returned_key not in (None, key):
             raise UnverifiableResponse("the receipt belongs to another idempotency key")
         receipt: Receipt = answer.member("receipt", Receipt)

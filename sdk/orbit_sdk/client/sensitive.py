@@ -12,7 +12,7 @@ from orbit_sdk.models.tasks import Task
 def task_with_payload(client: OrbitClient, task_id: str) -> Task:
     """Fetch a task, and fetch it again with its payload revealed if it is sensitive and not erased.
 
-    The first request has no `reveal`, because older servers refuse that parameter.
+    The first request has no `reveal`, which needs the permission `workers:consume`.
     """
     task = client.get_task(task_id)
     if not task.sensitive or task.erased_at is not None:

@@ -49,9 +49,7 @@ class Subscription:
 
     def target(self) -> str:
         """Return the path and query of the next connection."""
-        # Task events are on by default, and servers before 1.10.0 refuse the parameter `events`. So it is sent only to
-        # turn them off, and is otherwise None, which `query_of` omits.
-        events = None if self.events else False
+        events = None if self.events else False  # They are on by default, and `query_of` omits None.
         query = query_of(after=self.cursor, events=events, operations=self.operations, depth=self.queue_ids)
         return f"/v1/events/connect?{urlencode(query)}"
 

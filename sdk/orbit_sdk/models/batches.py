@@ -136,7 +136,7 @@ def read_batch(
         if item.receipt is not None and item.receipt.queue_id != queue_id and not may_have_moved:
             raise UnverifiableResponse(f"the receipt of item {position} is for a different queue")
     for item, key in zip(items, keys, strict=False):
-        if item.idempotency_key not in (None, key):  # an older server sends none
+        if item.idempotency_key not in (None, key):
             raise UnverifiableResponse(f"item {item.index} belongs to another idempotency key")
     _verify_summary(answer, items)
     return BatchResult(tuple(_result(item, replay=replay) for item in items), answer.request_id)
@@ -144,9 +144,7 @@ def read_batch(
 
 def _verify_summary(answer: Answer, items: Sequence[_Item]) -> None:
     """Verify the response's count of the items with each status."""
-    summary = answer.member("summary", dict[str, int] | None)
-    if summary is None:  # An older server sends none.
-        return
+    summary = answer.member("summary", dict[str, int])
     for status in BatchStatus:
         count = sum(item.status is status for item in items)
         if summary.get(status.lower()) != count:

@@ -60,7 +60,7 @@ class Login:
     role: Role
     prefix: str  # the path under which the project serves the admin site, such as /orbit
     origin: str  # such as https://shop.example.com
-    time_zone: str = "UTC"  # Releases up to 1.8.0 neither send nor read it.
+    time_zone: str = "UTC"
 
 
 @dataclass(frozen=True)

@@ -67,10 +67,6 @@ class TagIndex:
                 return [self._seek_of_tasks(wanted.tag, task_ids)]
         return [seek for state in (NOT_ENDED, *final_states) for seek in self._in_final_state(wanted, state)]
 
-    def whole_tag(self, wanted: Wanted) -> Query:
-        """Return one seek of all the tag's rows. It also works on the schema of 1.9.0."""
-        return self._seek(wanted, "task_with_tag")
-
     def task_matches(self, condition: Query) -> Query:
         """Turn a condition on the task `t` into one on its row `g`. With a join, the planner could scan the tasks."""
         sql, values = condition

@@ -22,7 +22,6 @@ from orbit_sdk.errors import (
     ApiError,
     ConfigError,
     InvalidArgument,
-    MethodNotAllowed,
     NotFound,
     OrbitError,
     PayloadTooLarge,
@@ -115,7 +114,7 @@ class ScheduleSync:
                 try:
                     result = self._sync(client, worker_id)
                 except Exception as error:  # A task's key function can raise anything.
-                    is_persistent = isinstance(error, PermissionDenied) or _is_unsupported(error)
+                    is_persistent = isinstance(error, PermissionDenied)
                     has_find_failed = self._schedules is None
                     may_have_schedules = has_find_failed or bool(self._schedules)
                     if may_have_schedules:
@@ -216,11 +215,6 @@ class ScheduleSync:
         self._problem = problem
 
 
-def _is_unsupported(error: Exception) -> bool:
-    """Whether the server lacks the route. A 404 with `details` is about an unknown queue instead."""
-    return isinstance(error, MethodNotAllowed) or (isinstance(error, NotFound) and not error.details)
-
-
 def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
     """Return the tasks as the request lists them, one for each name.
 
@@ -237,8 +231,6 @@ def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
 
 
 def _explained(error: Exception) -> str:
-    if _is_unsupported(error):
-        return "the Orbit server is too old for schedules in code; upgrade it"
     if isinstance(error, PermissionDenied):
         return f"the credential needs {_PERMISSION} and access to the queues of all scheduled tasks ({error.message})"
     # The text of an ApiError includes the request's id, which would make each repetition look like a new problem.

@@ -17,6 +17,7 @@ from tests.sdk.fake_api import (
     FakeApi,
     accepted_object,
     batch_item,
+    batch_object,
     failure,
     plan_object,
     queue_object,
@@ -133,7 +134,7 @@ def test_an_error_is_an_object_for_programs(api: FakeApi, orbit: Orbit) -> None:
     [(["ACCEPTED"] * 3, 0), (["ACCEPTED", "REJECTED", "ACCEPTED"], 1), (["REJECTED", "UNKNOWN", "NOT_ATTEMPTED"], 3)],
 )
 def test_the_exit_code_of_a_batch_reports_the_worst(api: FakeApi, orbit: Orbit, statuses: list[str], code: int) -> None:
-    api.success({"items": [batch_item(index, status) for index, status in enumerate(statuses)]})
+    api.success(batch_object([batch_item(index, status) for index, status in enumerate(statuses)]))
     write("batch.json", {"items": [{"idempotency_key": f"k{number}", "task": A_TASK} for number in range(3)]})
 
     done = orbit("batch -f batch.json")
@@ -256,12 +257,12 @@ def test_a_plan_shows_its_interval_with_a_unit(api: FakeApi, orbit: Orbit) -> No
 
 
 def replayed(status: str) -> dict[str, Any]:
-    return {"items": [batch_item(index, status, source_task_id=f"{index:032x}") for index in range(100)]}
+    return batch_object([batch_item(index, status, source_task_id=f"{index:032x}") for index in range(100)])
 
 
 def test_replaying_all_continues_round_after_round(api: FakeApi, orbit: Orbit) -> None:
     api.success(replayed("ACCEPTED"))
-    api.success({"items": [batch_item(0, source_task_id=OTHER)]})
+    api.success(batch_object([batch_item(0, source_task_id=OTHER)]))
 
     done = orbit("dlq replay --all --queue reports --priority 0")
 
@@ -302,13 +303,12 @@ def test_status_is_a_table(api: FakeApi, orbit: Orbit) -> None:
     ]
 
 
-def test_status_counts_only_what_it_shows_unless_the_server_is_older(api: FakeApi, orbit: Orbit) -> None:
+def test_status_counts_only_what_it_shows(api: FakeApi, orbit: Orbit) -> None:
     api.page(queue_object())
-    api.failure(400, "INVALID_ARGUMENT")
     api.success({"stats": stats_object({"0": 2})})
 
     assert "reports\t2" in orbit("status").out
-    assert [seen.query for seen in api.seen[1:3]] == [[("state", "FAILED")], []]
+    assert api.seen[1].query == [("state", "FAILED")]
 
 
 def test_following_a_log_shows_the_lines_that_arrive_after_the_end(

@@ -9,7 +9,7 @@ import pytest
 
 from orbit_sdk.cli.cron_warnings import step_warnings
 from tests.sdk.cli.conftest import Orbit, write
-from tests.sdk.fake_api import NOW, OTHER, QUEUE, TASK, FakeApi, accepted_object, batch_item, plan_object
+from tests.sdk.fake_api import NOW, OTHER, QUEUE, TASK, FakeApi, accepted_object, batch_item, batch_object, plan_object
 
 A_TASK = {"queue": "reports", "handler": "h", "payload": "订单\u2028é"}
 A_PLAN = {"schedule": {"cron": "0 9 * * *", "timezone": "UTC"}, "misfire": "SKIP", "overlap": "SKIP", "task": A_TASK}
@@ -46,7 +46,7 @@ def test_unicode_files_and_input_are_read(
 )
 def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: list[str]) -> None:
     Path("in.json").write_bytes(text.encode())
-    api.success({"items": [batch_item(index) for index in range(len(keys))]})
+    api.success(batch_object([batch_item(index) for index in range(len(keys))]))
 
     assert orbit(BATCH).code == 0
     sent = [(item["idempotency_key"], item["task"]["payload"]) for item in api.seen[0].json["items"]]

@@ -67,14 +67,6 @@ def test_a_wrong_option_sends_nothing(orbit: Orbit, api: FakeApi, line: str, mes
     assert message in done.err
 
 
-def test_a_key_is_not_changed_with_the_settings_of_another(orbit: Orbit, api: FakeApi) -> None:
-    api.failure(405, "METHOD_NOT_ALLOWED")
-    api.page({"key": "other", "weight": 9, "paused": False, "ready": 0, "running": 0})
-
-    assert orbit("queue pause-key reports mine").code == 3
-    assert [seen.method for seen in api.seen] == ["PATCH", "GET"]
-
-
 def test_the_queue_list_shows_the_start_rate(orbit: Orbit, api: FakeApi) -> None:
     api.page(queue_object(start_rate={"starts": 100, "per_ms": 60_000}))
 

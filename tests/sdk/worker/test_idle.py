@@ -59,7 +59,7 @@ def test_a_task_restarts_the_timers_until_it_has_ended(node, worker, ticks, rest
 
 def test_a_resting_worker_stops_when_its_supervisor_says_so(worker, resting):
     holding(worker)
-    process = SupervisedProcess(Mock(), None, supervisor.ProcessOptions())
+    process = SupervisedProcess(Mock(), Mock(), supervisor.ProcessOptions())
     process._worker, worker._recycling = worker, process._recycling
     worker.start()
     eventually(resting.is_set)

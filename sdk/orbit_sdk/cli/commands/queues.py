@@ -19,7 +19,7 @@ from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text, render_table
 from orbit_sdk.client.blocking import UNSET
-from orbit_sdk.errors import InvalidArgument, NotFound, PermissionDenied
+from orbit_sdk.errors import PermissionDenied
 from orbit_sdk.models.queues import Queue, QueueStats
 from orbit_sdk.models.rates import rate_text
 from orbit_sdk.states import TaskState
@@ -72,7 +72,7 @@ def _warn_of_halts() -> None:
     """
     try:
         halt = next(iter(session.client.list_halted_sequences(page_size=1)), None)
-    except (NotFound, PermissionDenied):  # The server predates sequences, or the credential cannot read tasks.
+    except PermissionDenied:  # The credential cannot read tasks.
         return
     if halt is not None:
         command = f"{session.program} sequence halted"
@@ -91,11 +91,10 @@ def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
     Of the finished tasks, the table shows only the FAILED ones. `--by-priority` shows none, so it names an unfinished
     state, which makes the server count no finished tasks.
     """
-    if not session.json:
-        counted_state = TaskState.READY if by_priority else TaskState.FAILED
-        with suppress(InvalidArgument):  # A server before 1.10.0 can only count them all.
-            return session.client.queue_stats(queue.queue_id, states=[counted_state])
-    return session.client.queue_stats(queue.queue_id)
+    if session.json:
+        return session.client.queue_stats(queue.queue_id)
+    counted_state = TaskState.READY if by_priority else TaskState.FAILED
+    return session.client.queue_stats(queue.queue_id, states=[counted_state])
 
 
 def _backlogs(found: Status) -> str:

@@ -14,7 +14,6 @@ from typing import Any
 
 from orbit_sdk.client.answers import CREATED, one, page
 from orbit_sdk.client.blocking_base import BlockingBase
-from orbit_sdk.client.queue_keys import change_key
 from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.encoding.wire import Answer, Call, Request, get, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
@@ -137,7 +136,7 @@ class QueueMethods(BlockingBase):
         """Fetch a queue's task counts and waiting times.
 
         With `states`, finished tasks in other states are not counted, which is faster in a queue with a long history.
-        Unfinished tasks are always counted. Servers before 1.10.0 refuse `states`.
+        Unfinished tasks are always counted.
         """
         path = f"/v1/queues/{self.credentials.queue_id(queue)}/stats"
         return self.call(get(path, one(QueueStats, "stats"), query_of(state=states)))
@@ -164,7 +163,10 @@ class QueueMethods(BlockingBase):
             "paused": UNSET if paused is None else paused,
         }
         changes = {name: value for name, value in settings.items() if value is not UNSET}
-        return self._drive(change_key(f"/v1/queues/{self.credentials.queue_id(queue)}/keys", key, changes))
+        path = f"/v1/queues/{self.credentials.queue_id(queue)}/keys"
+        # PATCH changes only the given settings. POST replaces all, and gives the omitted ones their defaults.
+        method = "PATCH" if changes else "POST"
+        return self.call(post(path, {"key": key, **changes}, one(QueueKey, "key", key=key), method=method))
 
     @looks_up_queues
     def list_queue_keys(

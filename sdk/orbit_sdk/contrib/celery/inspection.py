@@ -81,7 +81,7 @@ def nodes() -> list[Node]:
         node.queues.update(description["queues"])
         node.tasks.update(description["tasks"])
         node.concurrency += description["concurrency"]
-        # A worker of Orbit 1.6.0 records neither its processes nor its start.
+        # A row that release 1.6.0 stored has neither the worker's processes nor its start.
         node.processes += description.get("processes", ())
         started_at = description.get("started_at", worker.seen_at)
         node.uptime = max(node.uptime, round(time.time() - started_at))

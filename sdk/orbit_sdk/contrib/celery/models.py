@@ -71,7 +71,7 @@ class Delivery(models.Model):
     pid: Integer = models.IntegerField(default=0, help_text="of the process that runs it")
     starts_at: Seconds = models.FloatField(help_text="when it is due, or when it started")
     # A `Revocation` applies to this delivery unless it had already expired at this time. The database's default is for
-    # older releases, which omit the column.
+    # rows that were stored without the column.
     origin_at: Seconds = models.FloatField(default=time.time, db_default=0.0, help_text="when its canvas was sent")
     # The project's tenant. It is empty for a task without one, and NULL if the sender did not know about tenants.
     tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="by the option CURRENT_TENANT")

@@ -9,7 +9,6 @@ example with another priority level. And a deploy may have changed the task's *d
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
 from typing import Any
 
 from orbit_sdk.contrib.django import signals
@@ -33,8 +32,7 @@ from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
 
-# The options that can depend on a call's arguments. A process that still runs 1.8.0 after an upgrade of its files has
-# no options `sequence_key` and `tags`, so `_template` uses only the names that exist.
+# The options that can depend on a call's arguments.
 _FROM_ARGUMENTS = {"resource_key", "fairness_key", "debounce", "unique", "sequence_key", "tags"}
 
 
@@ -162,7 +160,7 @@ class _ManyCalls:
         """Return what the submissions of all calls share: no arguments, and no options that are derived from them."""
         options = self._options
         if options.depends_on_arguments:
-            options = options.without(_FROM_ARGUMENTS & {field.name for field in fields(options)})
+            options = options.without(_FROM_ARGUMENTS)
         template = submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
         return self._scope.submission(template)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from django.db import connections
 
 _log = logging.getLogger("orbit_sdk.tasks")
-# A row whose heartbeat is in a file gets a timestamp this far ahead, because earlier releases read only the row.
+# A row whose heartbeat is in a file gets a timestamp this far ahead, so that queries by its age still find it.
 ROW_LIFETIME = timedelta(days=1)
 
 

@@ -70,8 +70,7 @@ class Handler:
     steps: bool = False  # records steps
     reconciler: Reconciler | None = None
     middleware: EnterMiddleware | None = None  # wraps the reconcile functions of its steps
-    # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`, or an
-    # older server leaves that option out of its offer.
+    # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`.
     sensitive: bool = False
     # The Celery integration sets the next two. With `outlives_lease`, a lost lease neither kills the handler nor frees
     # its slot. `ActiveAttempts.start` exempts a task that is safe to repeat, or that must not run alongside others.

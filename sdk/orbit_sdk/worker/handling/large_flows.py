@@ -3,7 +3,7 @@
 A *flow* is a chain, a group or a chord, and a *part* is a task or a nested flow. In the ordinary form (`flows.py`),
 each task is a JSON object. The short form stores what tasks have in common only once, as templates:
 `{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`, where the
-optional `members` differ from the template's. A worker that predates this form fails the flow.
+optional `members` differ from the template's.
 
 The short result of a group is `{"$orbit.results_of": ids}`. Code that reads the flow's result gets the parts'
 results from those tasks, with `full_result`.

@@ -31,7 +31,7 @@ class OfferedTask:
     first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
     sensitive: bool = False  # The payload must not appear in logs or errors.
-    repeatable: bool = False  # It was submitted with the retry mode SAFE. Servers before 1.8.0 do not say so.
+    repeatable: bool = False  # It was submitted with the retry mode SAFE.
     exclusive: bool = False  # A key, such as a resource key, forbids other tasks to run alongside it.
 
     def __init__(self, members: Mapping[str, Any]) -> None:

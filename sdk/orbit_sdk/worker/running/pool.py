@@ -95,7 +95,6 @@ class Pool:
             lease_ends_at=attempt.lease_ends_at,
             with_traceback=with_traceback,
             credentials=self.credentials,
-            wants_outcome=True,
         )
         # A child announces its outcome before its observers run. That outcome counts even if the child then dies.
         known_report: Report | None = None

@@ -66,11 +66,7 @@ class Job:
     lease_ends_at: float
     with_traceback: bool
     credentials: Credentials
-    # Whether the child may send an `Outcome`. A worker of an older release cannot read one, and does not set this.
-    wants_outcome: bool = False
-    # A lost lease does not kill the child. This is not part of the pickled `handler`, whose form must stay the same so
-    # that a child of another release can load it.
-    outlives_lease: bool = False
+    outlives_lease: bool = False  # A lost lease does not kill the child.
 
 
 @dataclass(frozen=True)
@@ -200,7 +196,7 @@ class _JobRunner:
             inherit_json_output()  # Loading a task may have added log handlers.
             to_worker.set(partial(self._send, job))  # A handler sends `SetOverseer` through it (`overseers.py`).
             with self._routine.around_job():
-                on_outcome = partial(self._send_outcome, job)
+                on_outcome = self._send_outcome
                 report = execute(job.handler, context, with_traceback=job.with_traceback, on_outcome=on_outcome)
             with self._lock:
                 self._flush_progress()
@@ -227,11 +223,10 @@ class _JobRunner:
         max_kib = self._routine.max_memory_kib
         return bool(max_kib and resident_kib() > max_kib)
 
-    def _send_outcome(self, job: Job, outcome: KnownOutcome, has_receivers: bool) -> None:
-        if job.wants_outcome:
-            with self._lock:
-                self._flush_progress()
-                self._pipe.send(Outcome(outcome(), has_receivers))
+    def _send_outcome(self, outcome: KnownOutcome, has_receivers: bool) -> None:
+        with self._lock:
+            self._flush_progress()
+            self._pipe.send(Outcome(outcome(), has_receivers))
 
     def _send(self, job: Job | None, message: object) -> None:
         """Send a message if `job` is still the running one. With None, send it only if no job runs."""

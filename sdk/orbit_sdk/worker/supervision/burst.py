@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.wire import post
-from orbit_sdk.errors import MethodNotAllowed, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.running.background import JobFailed
@@ -119,10 +119,7 @@ class Burst:
             ],
             "resource_keys": self.worker.resource_keys,
         }
-        try:
-            return self.client.call(post("/v1/tasks:due", request, lambda answer: str(answer.member("due", str))))
-        except (NotFound, MethodNotAllowed):
-            raise JobFailed("the Orbit server is too old for --burst; upgrade it") from None
+        return self.client.call(post("/v1/tasks:due", request, lambda answer: str(answer.member("due", str))))
 
     def _update_if_due(self) -> None:
         if time.monotonic() >= self._update_at:

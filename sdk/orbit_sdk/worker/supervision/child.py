@@ -3,8 +3,7 @@
 The link has two socket pairs. The first is a stream, on which the child sends `Notice` bytes. The supervisor shuts
 down its end to make the child drain. If the supervisor is killed, the system closes that end, and the child drains too.
 
-On the second pair, the child sends each `Beat` as a datagram: a periodic sign that its event loop runs. A child must
-cope without that pair, because after an upgrade of the package, a supervisor of an older release may start it.
+On the second pair, the child sends each `Beat` as a datagram: a periodic sign that its event loop runs.
 """
 
 import enum

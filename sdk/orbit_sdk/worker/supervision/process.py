@@ -42,7 +42,7 @@ LEFTOVER_SECONDS = 5.0  # How long the exit waits for threads and processes that
 class SupervisedProcess:
     """The child's side of the link to its supervisor."""
 
-    def __init__(self, link: socket.socket, pulse: socket.socket | None, options: ProcessOptions) -> None:
+    def __init__(self, link: socket.socket, pulse: socket.socket, options: ProcessOptions) -> None:
         self._link = link
         self._pulse = pulse
         self._recycling = Recycling(options.max_tasks, options.max_memory_mib, lambda: self._send(Notice.REPLACE))
@@ -52,10 +52,9 @@ class SupervisedProcess:
     @classmethod
     def attach(cls, options: ProcessOptions) -> Self | None:
         """Connect to the supervisor that started this process. Return None if there is none."""
-        link = _inherited_socket(SOCKET_VARIABLE)
-        if link is None:
+        if SOCKET_VARIABLE not in os.environ:
             return None
-        return cls(link, _inherited_socket(PULSE_VARIABLE), options)
+        return cls(_inherited_socket(SOCKET_VARIABLE), _inherited_socket(PULSE_VARIABLE), options)
 
     def watch_supervisor(self) -> None:
         """Start the thread that stops this process when the supervisor says so. Call it before any long wait."""
@@ -115,16 +114,13 @@ class SupervisedProcess:
             self._link.sendall(notice.value)
 
     def _send_beat(self, beat: Beat) -> None:
-        if self._pulse is not None:
-            with suppress(OSError):  # The supervisor is gone or frozen, and the event loop must not wait for it.
-                self._pulse.send(BEAT_FORMAT.pack(*astuple(beat)), socket.MSG_DONTWAIT)
+        with suppress(OSError):  # The supervisor is gone or frozen, and the event loop must not wait for it.
+            self._pulse.send(BEAT_FORMAT.pack(*astuple(beat)), socket.MSG_DONTWAIT)
 
 
-def _inherited_socket(variable: str) -> socket.socket | None:
-    """Return the socket whose descriptor the supervisor put into this environment variable, or None."""
-    descriptor = os.environ.pop(variable, None)  # Programs that tasks start must not inherit it.
-    if descriptor is None:
-        return None
+def _inherited_socket(variable: str) -> socket.socket:
+    """Return the socket whose descriptor the supervisor put into this environment variable."""
+    descriptor = os.environ.pop(variable)  # Programs that tasks start must not inherit it.
     inherited = socket.socket(fileno=int(descriptor))
     inherited.set_inheritable(False)
     inherited.setblocking(True)  # The program may have set a default timeout.

@@ -18,7 +18,6 @@ from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tags import checked_tags
 from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
 from orbit_sdk.worker.workflows.caller import Caller
-from orbit_sdk.worker.workflows.child_tenants import within_tenant
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
 
 TaskDefinition: TypeAlias = Any  # an App task or a Django task
@@ -114,6 +113,12 @@ def submission_of_child(
         publisher.declared_priorities.add((submission.handler, task.priority))
     # A task without a priority of its own gets None, and so inherits the parent's instead of the App's default.
     return replace(submission, priority=task.priority)
+
+
+@singledispatch
+def within_tenant(task: object, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
+    """Return the child with its tenant's keys and tags. The Django integration registers its tasks here."""
+    return child
 
 
 @singledispatch

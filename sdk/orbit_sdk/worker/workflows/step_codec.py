@@ -6,8 +6,7 @@ A *gather* submits child tasks and waits for them, and a *try* is one call of a 
 This module has the formats of the SDK's records, then tests that tell them from the results of real steps, and then the
 records' names. A name that contains a step's name uses a `digest` of it, so that its length is fixed.
 
-Two formats look odd. Workers of different releases share tasks during a deploy, and those of release 1.0.0 (5c42f5a)
-reject a record with an additional member. So newer information is put inside the existing members:
+Two formats look odd. Stored records have them, and they keep some facts inside other members:
 
 - A deadline's UTC offset says what it belongs to: -00:00 for a sleep, and -00:01 for a wait for a signal. Release 1.0.0
   wrote Z for both.

@@ -9,7 +9,6 @@ import multiprocessing
 import os
 import signal
 from collections.abc import Iterable
-from dataclasses import replace
 from functools import cache, partial
 
 from celery import Celery, platforms, signals
@@ -106,8 +105,5 @@ def load_in_child(name: str) -> HandlerFunction:
     """Return the handler of the Celery task `name`, in the child process that runs it."""
     from orbit_sdk.contrib.celery.worker.execution import run_attempt
 
-    # A worker that still runs 1.6.0 after an upgrade of its files spawns children without `set_up_spawned`.
-    if this_process.identity is None:
-        set_up_spawned(replace(this_worker(), pid=os.getppid()), app_path=None, modules=(), index=0)
     task = all_tasks(celery_app())[name]
     return partial(keeping_variables, partial(run_attempt, task, options_of(task)))

@@ -23,7 +23,6 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.wire import post
-from orbit_sdk.errors import NotFound
 from orbit_sdk.worker.worker import Worker
 
 SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
@@ -104,10 +103,7 @@ def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) 
         "delay_ms": round((start - now) * 1000),
         "interval_ms": round(interval * 1000),
     }
-    try:
-        return client.call(post("/v1/tasks:advance", request, lambda answer: int(answer.member("advanced", int))))
-    except NotFound:  # A server before 1.8.0 leaves each task its turn.
-        return 0
+    return client.call(post("/v1/tasks:advance", request, lambda answer: int(answer.member("advanced", int))))
 
 
 def _interval(task: Task) -> float:

@@ -71,8 +71,7 @@ class _Completion:
     """The record of one task or step, as one attempt uses it."""
 
     def __init__(self, work: AtomicWork) -> None:
-        if work.ctx.task.origin is None:
-            raise Fail("SERVER_TOO_OLD", "atomic needs a newer version of the Orbit server", retryable=True)
+        assert work.ctx.task.origin is not None  # noqa: S101 (every offer has one)
         # The origin identifies the work across replays: a digest, and the time at which Orbit first accepted it.
         digest, _, seconds = work.ctx.task.origin.partition(":")
         self._ctx = work.ctx

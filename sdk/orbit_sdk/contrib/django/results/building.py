@@ -49,7 +49,7 @@ from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task
 from orbit_sdk.shared.messages import NO_SUCH_TASK
-from orbit_sdk.states import EventType, RetryMode, TaskState
+from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.tag_search import FoundTask
 from orbit_sdk.worker.databases.guard import own_statements
@@ -72,7 +72,6 @@ STATUS = {
     TaskState.CANCELED: TaskResultStatus.FAILED,
     TaskState.EXPIRED: TaskResultStatus.FAILED,
 }
-_PAGE_SIZE = 200
 _HIDDEN_PAYLOAD: dict[str, Any] = {"args": [], "kwargs": {}}  # stands for the payload of a sensitive task
 # The options of a call that a worker must read separately, because the server's offer lacks them.
 _ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key", "sequence_on_failure")
@@ -195,7 +194,7 @@ def _client_of(alias: str) -> OrbitClient:
 def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask") -> None:
     """Copy the first start and the errors of earlier attempts into the result. A failed read is only logged."""
     try:
-        attempts = _attempts(TaskReader(_client_of(alias)), offered.task_id) or []
+        attempts = TaskReader(_client_of(alias)).attempts(offered.task_id)
         earlier = [attempt for attempt in attempts if attempt.attempt < offered.attempt]
     except OrbitError as error:
         _log.warning(_INCOMPLETE, result.id, error)
@@ -434,14 +433,10 @@ def _read_outcome(
     if not row.attempts:
         return
 
-    all_attempts = _attempts(reader, row.task_id) if known_attempts is None else known_attempts
-    if all_attempts is None:  # The server is too old to list them.
-        attempts = []
-        starts = _starts_in_events(reader.client, row.task_id)
-    else:
-        # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
-        attempts = [attempt for attempt in all_attempts if attempt.attempt <= row.attempts]
-        starts = [attempt.started_at for attempt in attempts]
+    all_attempts = reader.attempts(row.task_id) if known_attempts is None else known_attempts
+    # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
+    attempts = [attempt for attempt in all_attempts if attempt.attempt <= row.attempts]
+    starts = [attempt.started_at for attempt in attempts]
     if starts:
         update_result(result, started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
 
@@ -450,20 +445,6 @@ def _read_outcome(
     elif result.status == TaskResultStatus.FAILED and attempts and ended_the_task(attempts[-1], row):
         attempts = attempts[:-1]  # Its error is the task's own, which the result has already.
     update_result(result, errors=[*errors_of(attempts, row.attempt_timeout_ms), *result.errors])
-
-
-def _attempts(reader: TaskReader, task_id: str) -> list[Attempt] | None:
-    """Return the attempts of a task, oldest first, or None if the server is too old to list them."""
-    try:
-        return reader.attempts(task_id)
-    except NotFound:
-        return None
-
-
-def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:
-    """Return the times at which the task's attempts started, according to its events."""
-    events = client.task_events(task_id, page_size=_PAGE_SIZE)
-    return [event.created_at for event in events if event.type is EventType.STARTED]
 
 
 def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:

@@ -34,12 +34,6 @@ class OrbitTables:
             names = [column[0] for column in cursor.description]
             return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
 
-    def columns(self, table: str) -> list[str]:
-        """Return the table's column names. Unlike `information_schema`, this fails for a missing or forbidden table."""
-        with self.connection.cursor() as cursor:
-            cursor.execute(f"SELECT * FROM {self.prefix}{table} LIMIT 0")
-            return [column[0] for column in cursor.description]
-
 
 def orbit_tables() -> AbstractContextManager[OrbitTables]:
     """Open the tables for the duration of a `with` block. Raises ConfigError and Django's database errors."""

@@ -182,5 +182,5 @@ def update_result(result: OrbitTaskResult, **changes: Unpack[ResultFields]) -> N
         object.__setattr__(result, name, value)
 
 
-# Pickles contain this path, which earlier versions of the SDK can import too.
+# Stored pickles contain this path.
 OrbitTaskResult.__module__ = "orbit_sdk.contrib.django.task_results"

@@ -1,16 +1,14 @@
 """Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables, mainly for `DatabaseReader`.
 
 A row first becomes a *document*, the JSON object that the API would return, which is then parsed like a response. The
-documents must equal those of the server's `api/documents.py`. The schema may be that of an earlier release. In SQL,
-`{orbit}` stands for the prefix of Orbit's tables, and `t` is the task.
+documents must equal those of the server's `api/documents.py`. In SQL, `{orbit}` stands for the prefix of Orbit's
+tables, and `t` is the task.
 """
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence, Sized
 from datetime import UTC, datetime, timedelta
 from typing import Any
-
-from django.db import DatabaseError
 
 from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables, Row
 from orbit_sdk.encoding.instants import format_instant
@@ -26,7 +24,6 @@ from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _ID_LEAD_MS = 2000  # A task's ID begins with a time, which is less than this far ahead of the task's `created_at`.
-_MYSQL_NO_SUCH_INDEX = 1176
 _JSON_COLUMNS = ("payload", "result", "error", "tags")
 # A subquery and not a join, so that stale statistics cannot make the planner scan all tasks of the namespace.
 _IN_NAMESPACE = """(
@@ -42,13 +39,14 @@ _TASK_COLUMNS = (
     *("retry_mode", "initial_backoff_ms", "max_backoff_ms", "multiplier", "policy", "is_sensitive", "erased_at"),
     *("retry_on_request", "tags", "sequence_key", "sequence_continues"),
 )
-# It selects `t.*`, so that it also works with an older schema that lacks some of `_TASK_COLUMNS`.
-_TASK = """
-    SELECT t.*, h.handler, h.handler_version, k.resource_key, n.policy
-    FROM {orbit}orbit_task t
-    LEFT JOIN {orbit}orbit_namespace n ON n.namespace_id = t.namespace_id
-    LEFT JOIN {orbit}orbit_handler h ON h.handler_ref = t.handler_ref
-    LEFT JOIN {orbit}orbit_resource_key k ON k.resource_ref = t.resource_ref
+_JOINED_TABLES = {"handler": "h", "handler_version": "h", "resource_key": "k", "policy": "n"}  # by column
+_SELECTED = ", ".join(f"{_JOINED_TABLES.get(name, 't')}.{name}" for name in _TASK_COLUMNS)
+_TASK = f"""
+    SELECT {_SELECTED}, t.reference
+    FROM {{orbit}}orbit_task t
+    LEFT JOIN {{orbit}}orbit_namespace n ON n.namespace_id = t.namespace_id
+    LEFT JOIN {{orbit}}orbit_handler h ON h.handler_ref = t.handler_ref
+    LEFT JOIN {{orbit}}orbit_resource_key k ON k.resource_ref = t.resource_ref
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
 # A call of a unique task creates no task if one with its unique key exists. It *joins* that task, which this finds.
@@ -135,35 +133,16 @@ class StoredTasks:
     def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
         """Return the query for the IDs of the matching tasks, or None if there can be none.
 
-        `TagIndex`, which the server uses too, builds the SQL. With the indexes of the current schema, it reads only the
-        ranges of the table of tags that fit the wanted handlers and states. With an older schema, it reads all of the
-        tag's rows. `ids_query` combines these reads (the seeks), and applies the remaining conditions.
+        `TagIndex`, which the server uses too, builds SQL that reads only the ranges of the table of tags that fit the
+        wanted handlers and states. `ids_query` combines these reads (the seeks), and applies the remaining conditions.
         """
-        if "tags" not in self._tables.columns("orbit_task"):  # The schema is older, so no task has a tag.
-            return None
         handler_refs = self._handler_refs(search.handlers)
         if search.handlers and not handler_refs:
             return None
         index = TagIndex(self._select, self._tables.connection.vendor, "{orbit}")
         states = [str(state) for state in search.states]
         wanted = Wanted((_NAMESPACE_ID, self._names), search.tag, states, handler_refs)
-        has_new_indexes = self._has_tag_indexes()
-        seeks = index.seeks(wanted) if has_new_indexes else [index.whole_tag(wanted)]
-        return ids_query(seeks, _conditions(index, wanted, search.before), direction, limit)
-
-    def _has_tag_indexes(self) -> bool:
-        """Whether the indexes for `TagIndex.seeks` exist.
-
-        The column `final_state` was added for those indexes, so its presence stands for theirs. On MariaDB, a query
-        that forces an index fails while a migration still builds it. So the columns are read with FORCE INDEX there.
-        """
-        hint = " FORCE INDEX (tag_by_handler)" if self._tables.connection.vendor == "mysql" else ""
-        try:
-            return "final_state" in self._tables.columns(f"orbit_task_tag{hint}")
-        except DatabaseError as error:
-            if error.args[:1] != (_MYSQL_NO_SUCH_INDEX,):
-                raise
-            return False
+        return ids_query(index.seeks(wanted), _conditions(index, wanted, search.before), direction, limit)
 
     def _handler_refs(self, handlers: Sequence[str]) -> list[int]:
         """Return the integer keys (`handler_ref`) by which tasks refer to the handlers with these names."""
@@ -248,11 +227,11 @@ def _attempts(rows: list[Row]) -> list[Attempt]:
 
 
 def _task_document(row: Row) -> dict[str, Any]:
-    """Return the API's document for a task. A column that an older schema lacks counts as NULL.
+    """Return the API's document for a task.
 
     Most columns become members of the same name. Those that the API shows in another form are popped and converted.
     """
-    columns = {name: row.get(name) for name in _TASK_COLUMNS}
+    columns = {name: row[name] for name in _TASK_COLUMNS}
     backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
     retry = {"mode": columns.pop("retry_mode")}
     if columns.pop("retry_on_request"):

@@ -100,14 +100,6 @@ def library_problem(node: NodeOptions) -> str | None:
     return process.stderr.strip().rpartition("\n")[2] or f"Importing them ended with status {process.returncode}."
 
 
-def predates_heartbeats() -> bool:
-    """Return whether the installed server is so old that it stays silent while it migrates."""
-    try:
-        return importlib.metadata.version("orbit-server") == "1.0.0"
-    except importlib.metadata.PackageNotFoundError:  # The server comes from the SDK's checkout.
-        return False
-
-
 def local_url(node: NodeOptions, port: int) -> str:
     """Return the URL of a server for processes on its own machine."""
     return http_url(_WILDCARD_ADDRESSES.get(node.host, node.host), port)

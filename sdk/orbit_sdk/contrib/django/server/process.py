@@ -18,7 +18,6 @@ Names and messages in this file call the server a *node*.
 import errno
 import json
 import logging
-import math
 import os
 import signal
 import socket
@@ -29,7 +28,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any, Self
 
-from orbit_sdk.contrib.django.server.installed import predates_heartbeats
 from orbit_sdk.contrib.django.server.progress import MigrationProgress
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.reporting.observers import errors_printed
@@ -89,9 +87,8 @@ class NodeProcess:
             **setup,
             "listener": listener.fileno(),
             "parent": os.getpid(),
-            # These tell the server which kinds of lines this process understands.
+            # Without these, an older server in NODE["PYTHON"] would serve a database that was not admitted.
             "reports": True,
-            "progress": True,
             "obstacles": True,
         }
         self._admit = admit
@@ -242,7 +239,7 @@ class NodeProcess:
         """Yield the child's lines until it exits or must stop. If it falls silent, kill it and raise _NodeHangs."""
         channel.settimeout(POLL_SECONDS)
         partial_line = ""
-        silent_seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
+        silent_seconds_max = LOAD_SECONDS_MAX
         # Timeouts are added up instead of reading a clock, which would also advance while the container is suspended.
         silent_seconds = 0.0
         while not self._stopping.is_set() and child.poll() is None:

@@ -27,7 +27,6 @@ from orbit_sdk.contrib.django.worker.refusals import Refusals, find_refusals
 from orbit_sdk.encoding.names import Id
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import Answer, post
-from orbit_sdk.errors import InvalidArgument, NotFound
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 60.0
@@ -62,7 +61,6 @@ class AdminMail:
         self._link_advice = links.advice_for_links(options, alias)  # the settings that links still need, if any
         self._destination = destination_of(alias)
         self._senders: list[_Sender] = []
-        self._has_warned = False
 
     def run(self, stopping: threading.Event) -> None:
         """Mail dead letters and refusals until `stopping` is set. Other jobs call `send_next` for unknown outcomes."""
@@ -71,14 +69,14 @@ class AdminMail:
     def send_next(self) -> None:
         """Send one alert about unknown outcomes, if one is due. Raises OrbitError."""
         # A request without `kind` asks for unknown outcomes.
-        for alert in self._claim({}, "unknown outcomes"):
+        for alert in self._claim({}):
             self._send(alert, "Check whether the work took effect, then record your decision:", self._link_of(alert))
 
     def send_failures(self) -> float:
         """Send the due alerts about dead letters and refusals, and return the seconds until the next check."""
         if settings.DEBUG or not settings.ADMINS:  # Django mails no errors in development either.
             return CHECK_SECONDS
-        for alert in self._claim({"kind": "DEAD_LETTERS"}, "failed tasks"):
+        for alert in self._claim({"kind": "DEAD_LETTERS"}):
             self._send(alert, "Fix the cause, then replay or dismiss the tasks:", self._link_of(alert))
         began_at = time.monotonic()
         refusals = find_refusals(self._destination)
@@ -95,25 +93,19 @@ class AdminMail:
             advice = "Fix the cause, then resend the tasks:"
             link = f"{self._outbox_url}?state__exact=REFUSED" if self._outbox_url else self._retry_command()
         # The server cannot see the outbox, so the request includes the time of the latest refusal.
-        for alert in self._claim({"kind": "REFUSALS", "latest_at": refusals.latest_at.isoformat()}, "failed tasks"):
+        for alert in self._claim({"kind": "REFUSALS", "latest_at": refusals.latest_at.isoformat()}):
             self._send(replace(alert, text=refusals.text), advice, link)
 
     def _retry_command(self) -> str:
         backend = f" --backend {self._destination}" if self._destination else ""
         return f"manage.py orbit_outbox_relay --once --retry-refused{backend}"
 
-    def _claim(self, request: dict[str, str], topic: str) -> tuple[_Alert, ...]:
-        """Ask the server for due alerts. `topic` names them in the warning about a server that is too old."""
+    def _claim(self, request: dict[str, str]) -> tuple[_Alert, ...]:
+        """Ask the server for due alerts."""
         self._confirm_sent()
         if not settings.ADMINS or len(self._senders) >= SENDERS_MAX:
             return ()
-        try:
-            return self._client.call(post("/v1/alerts:claim", request, _read_alerts))
-        except (NotFound, InvalidArgument):  # An older server lacks the route, or `kind`.
-            if not self._has_warned:
-                _log.warning("ADMINS get no mail about %s until you upgrade the Orbit server.", topic)
-            self._has_warned = True
-            return ()
+        return self._client.call(post("/v1/alerts:claim", request, _read_alerts))
 
     def _link_of(self, alert: _Alert) -> str:
         """Return the URL of the alert's page on the admin site.

@@ -14,8 +14,7 @@ from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.worker.workflows.child_tenants import within_tenant
-from orbit_sdk.worker.workflows.children import result_of_child, submission_of_child
+from orbit_sdk.worker.workflows.children import result_of_child, submission_of_child, within_tenant
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 

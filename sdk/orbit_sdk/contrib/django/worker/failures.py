@@ -84,8 +84,6 @@ class FailedTasks:
         """Have failures recorded from now on. Raises ConfigError if Orbit cannot do that for this worker."""
         try:
             self._unconfirmed()  # Asking for the failures starts the watches.
-        except NotFound:
-            raise ConfigError("on_failure needs Orbit 1.9.0 or later on every server") from None
         except PermissionDenied as error:
             raise ConfigError(f"on_failure needs a credential with tasks:read and workers:consume: {error}") from None
 

@@ -15,7 +15,6 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.wire import Answer, get
-from orbit_sdk.errors import NotFound
 
 
 class RestoredEntries:
@@ -41,10 +40,7 @@ class RestoredEntries:
 
     @cached_property
     def _last_recovery(self) -> str | None:
-        try:
-            return self._client.call(get("/v1/recovery", _read_token))
-        except NotFound:  # Servers before 1.10 lack the route.
-            return None
+        return self._client.call(get("/v1/recovery", _read_token))
 
 
 def _read_token(answer: Answer) -> str | None:

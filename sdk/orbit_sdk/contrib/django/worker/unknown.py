@@ -9,7 +9,6 @@ from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, project_task
-from orbit_sdk.errors import NotFound
 from orbit_sdk.states import TaskState
 
 _log = logging.getLogger("orbit_sdk.settled")
@@ -61,10 +60,7 @@ class UnknownTasks:
 
     def _resolving(self) -> set[str]:
         """Return the ids of the tasks whose outcome Orbit is still finding out. They need no operator yet."""
-        try:
-            return {task.task_id for task in self._client.list_unknown_tasks(page_size=200) if not task.needs_operator}
-        except NotFound:  # An older server resolves no task by itself.
-            return set()
+        return {task.task_id for task in self._client.list_unknown_tasks(page_size=200) if not task.needs_operator}
 
     def _where_to_reconcile(self, task_id: str) -> str:
         if self._client is in_memory.orbit:  # It has no admin site.

@@ -159,10 +159,7 @@ class UnservedTasks:
 
     def _may_find_any(self) -> bool:
         """Return whether some READY task may be unserved. This is much cheaper than listing the tasks."""
-        try:
-            return any(self._is_unserved(*kind) for kind in self._ready_kinds())
-        except NotFound:  # The server is older than 1.8.0.
-            return True
+        return any(self._is_unserved(*kind) for kind in self._ready_kinds())
 
     def _ready_kinds(self) -> Iterator[_Kind]:
         current_page = self._client.call(page("/v1/ready-handlers", _ReadyHandlers, PAGE_SIZE))

@@ -24,7 +24,7 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict, decode_request, encode_request
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay, RoundResult
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.fake_api import FakeApi, a_task, receipt_object
+from tests.sdk.fake_api import FakeApi, a_task, batch_object, receipt_object
 from tests.support.in_turn import in_turn
 from tests.support.sdk.outbox_entries import states, write
 
@@ -142,7 +142,7 @@ def test_every_answer_of_the_batch_contract(
     OutboxEntry.objects.all().delete()
     write("k")
     answer = {"error": {"code": code, "message": "m"}} if code else {"receipt": receipt_object()}
-    api.success({"items": [{"index": 0, "status": status, **answer}]})
+    api.success(batch_object([{"index": 0, "status": status, **answer}]))
 
     Relay(client).run_once()
 

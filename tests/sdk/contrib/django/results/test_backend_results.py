@@ -14,7 +14,6 @@ from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.contrib.django.defining.task import OrbitTask, OrbitTaskCanceled, OrbitTaskFailed
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.errors import api_error
 from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.support.sdk.backend import fresh_tasks, sent, settings_of
@@ -117,20 +116,6 @@ def test_a_cancel_before_a_retry_keeps_the_error_of_the_attempt(orbit: InMemoryO
     result.refresh()
 
     assert [error.exception_class for error in result.errors] == [ValueError, OrbitTaskCanceled]
-
-
-def test_a_node_that_cannot_list_attempts_gives_the_last_error(
-    orbit: InMemoryOrbit, task: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def no_route(*args: Any, **kwargs: Any) -> None:
-        raise api_error(code="NOT_FOUND", status=404, message="no such route")
-
-    monkeypatch.setattr(orbit, "task_attempts", no_route)
-    result = task.enqueue(3)
-    run_attempts(orbit, result, 3)
-
-    assert (result.attempts, messages(result.errors)) == (3, ["ValueError: failure 3"])
-    assert result.started_at < result.last_attempted_at
 
 
 @pytest.mark.parametrize("use_tz", [True, False])

@@ -34,7 +34,6 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.wire import Request, Response, post
 from orbit_sdk.errors import InvalidArgument
 from orbit_sdk.testing import orbit_in_memory
-from tasks_app.api.description.schema_components import COMPONENTS
 from tasks_app.models import AlertChannel, Inquiry
 from tasks_app.states import TaskState
 from tests.support.alerts import age_alerts, alerting, link_in, lose_with_reconcile
@@ -65,12 +64,11 @@ PROXIED = {"ALLOWED_HOSTS": [".example.com", "orbit.example.com"], "SETTINGS": {
 ADMINS = ["ana@example.com"] if django.VERSION >= (6,) else [("Ana", "ana@example.com")]
 
 
-def client_of(tenant: Tenant, *, has_alerts: bool = True) -> OrbitClient:
+def client_of(tenant: Tenant) -> OrbitClient:
     """A client that calls the API in this process."""
 
     def send(request: Request, *, timeout: float) -> Response:
-        is_served = has_alerts or request.path.startswith("/v1/tasks")
-        path = f"{request.path}?{urlencode(request.query)}" if is_served else "/v1/absent"
+        path = f"{request.path}?{urlencode(request.query)}"
         headers = {"Authorization": f"Bearer {tenant.token}"}
         answer = Client().generic(request.method, path, request.body or b"", "application/json", headers=headers)
         return Response(answer.status_code, {name.lower(): value for name, value in answer.items()}, answer.content)
@@ -132,14 +130,6 @@ def test_a_worker_without_admins_leaves_the_alert_to_others(orbit: OrbitClient):
         AdminMail(orbit, {}).send_next()
     AdminMail(orbit, {}).send_next()
     assert len(mail.outbox) == 1
-
-
-def test_a_server_without_alerts_gives_one_warning(orbit: OrbitClient, tenant: Tenant, caplog):
-    with client_of(tenant, has_alerts=False) as client:
-        worker = UnknownTasks(client, AdminMail(client, {}))
-        worker.check()
-        worker.check()
-    assert caplog.text.count("until you upgrade") == caplog.text.count("h is UNKNOWN") == 1
 
 
 def test_the_worker_asks_for_a_decision_only_when_orbit_has_given_up(tenant: Tenant, caplog):
@@ -214,15 +204,6 @@ def test_refused_entries_and_commands_are_mailed_like_dead_letters(orbit: OrbitC
 def test_an_invalid_claim_is_refused(tenant: Tenant, body, field: str):
     with client_of(tenant) as client, pytest.raises(InvalidArgument, match=field):
         client.call(post("/v1/alerts:claim", body, any_object))
-
-
-def test_a_server_that_knows_only_incidents_still_has_them_mailed(orbit: OrbitClient, monkeypatch, caplog):
-    monkeypatch.setitem(COMPONENTS, "AlertClaim", COMPONENTS["Empty"])
-    worker = AdminMail(orbit, {})
-    worker.send_failures()
-    worker.send_failures()
-    worker.send_next()
-    assert caplog.text.count("until you upgrade") == len(mail.outbox) == 1
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from django.core.checks import run_checks
 from django.test import override_settings
 from django.utils import timezone
 
-from orbit_sdk import App, Config, ConfigError, Debounce, Fail, NotFound, Unknown
+from orbit_sdk import App, Config, ConfigError, Debounce, Fail, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
@@ -270,16 +270,6 @@ def test_the_system_check_reports_a_follower_that_cannot_run(name, ids):
     task(on_failure=f"{__name__}.{name}")(export)
 
     assert [message.id.partition(".")[2] for message in run_checks() if "on_failure" in message.msg] == ids
-
-
-def test_an_older_server_is_refused(orbit, monkeypatch):
-    def answer(call):
-        raise NotFound(code="NOT_FOUND", status=404, message="no such path")
-
-    monkeypatch.setattr(orbit, "call", answer)
-
-    with pytest.raises(ConfigError, match="on_failure needs Orbit"):
-        FailedTasks(orbit, "default", lambda: ["export"]).watch()
 
 
 def test_an_app_task_cannot_have_it():

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Annotated, Any, Self, cast
 from urllib.parse import urlsplit
 
-from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
+from orbit_sdk.encoding.json_files import parse_document
 from orbit_sdk.encoding.jsoncodec import InvalidJson
 from orbit_sdk.encoding.names import Id, is_id
 from orbit_sdk.encoding.redaction import HiddenFrames, Secret
@@ -72,7 +72,7 @@ class QueueNames(dict[str, str]):
 
 def _trimmed(value: str | None) -> str:
     """Remove what files leave around a value: spaces, line ends (CRLF in an `.env` file) and a byte order mark."""
-    return (value or "").strip(f" \t\r\n\u00a0{BOM}")
+    return (value or "").strip(" \t\r\n\u00a0\ufeff")
 
 
 def _variable(environ: Mapping[str, str] | None, name: str) -> str:
@@ -201,7 +201,7 @@ class Credentials:
         place = Path(os.path.expanduser(path))  # no shell expands the ~ in a settings or `.env` file
         try:
             with HiddenFrames():  # An error report must not show the parser's variables, which have the token.
-                file: _File = read(_File, parse_document(decode_file(place.read_bytes())), "")
+                file: _File = read(_File, parse_document(place.read_bytes()), "")
         except OSError as error:
             raise ConfigError(f"the credentials file {place} cannot be read: {error.strerror}") from None
         except (InvalidJson, TypeMismatch) as error:

@@ -10,14 +10,14 @@ are parsed twice. The *plain* form (`Numbers.EXACT`) has Python's numbers, and i
 
 import sys
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any, cast
 
 from typer import BadParameter
 
 from orbit_sdk.cli.session import session
-from orbit_sdk.cli.times import as_rfc3339
-from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
+from orbit_sdk.encoding.json_files import parse_document, split_lines
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.models.batches import BatchItem
@@ -26,9 +26,9 @@ from orbit_sdk.models.tasks import SubmitTask
 _ITEM_MEMBERS = {"idempotency_key", "task"}
 
 
-def parse_json(text: str, what: str, *, numbers: Numbers = Numbers.LITERAL, first_line: int = 1) -> Any:
+def parse_json(data: bytes | str, what: str, *, numbers: Numbers = Numbers.LITERAL, first_line: int = 1) -> Any:
     try:
-        return parse_document(text, numbers=numbers, first_line=first_line)
+        return parse_document(data, numbers=numbers, first_line=first_line)
     except InvalidJson as error:
         raise BadParameter(f"{what}: {error}") from None
 
@@ -38,7 +38,7 @@ def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
 
     The file has either a task object, which needs `--key`, or an object with `idempotency_key` and `task`.
     """
-    plain, literal = _parse_twice(_read_text(path), _name(path))
+    plain, literal = _parse_twice(_read_bytes(path), _name(path))
     _check_object(plain, _name(path))
     if plain.keys() & _ITEM_MEMBERS:
         item = _item(plain, literal, f"{_name(path)}: ")
@@ -52,24 +52,24 @@ def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
 
 def read_batch_file(path: Path) -> list[BatchItem]:
     """Read the items of a batch from `{"items": […]}`, from just the list, or from one item on each line."""
-    text, name = _read_text(path), _name(path)
-    lines = [(number, line) for number, line in enumerate(text.split("\n"), 1) if line.lstrip(BOM).strip()]
+    data, name = _read_bytes(path), _name(path)
+    lines = [(number, line) for number, line in enumerate(split_lines(data), 1) if line.strip()]
     if lines:
         _, first_line = lines[0]
         if _is_item(first_line):
             return [_item_on_line(line, number, name) for number, line in lines]
-    return _items_in_document(text, name)
+    return _items_in_document(data, name)
 
 
-def _item_on_line(line: str, number: int, file_name: str) -> BatchItem:
+def _item_on_line(line: bytes, number: int, file_name: str) -> BatchItem:
     place = f"{file_name}, line {number}"
     plain, literal = _parse_twice(line, place, first_line=number)
     return _item(plain, literal, f"{place}: ")
 
 
-def _items_in_document(text: str, name: str) -> list[BatchItem]:
+def _items_in_document(data: bytes, name: str) -> list[BatchItem]:
     """Read the items of a batch file that is one JSON document. `name` names the file in messages."""
-    plain, literal = _parse_twice(text, name)
+    plain, literal = _parse_twice(data, name)
     if isinstance(plain, dict):
         if plain.keys() & _ITEM_MEMBERS:  # PowerShell's ConvertTo-Json writes a list of one item as that item
             return [_item(plain, literal, f"{name}: ")]
@@ -83,7 +83,7 @@ def _items_in_document(text: str, name: str) -> list[BatchItem]:
 
 def read_plan_file(path: Path) -> Any:
     """A plan's definition. Its task may be written as for `orbit submit`: the queue by name, versions left out."""
-    plain, literal = _parse_twice(_read_text(path), _name(path))
+    plain, literal = _parse_twice(_read_bytes(path), _name(path))
     _check_object(plain, _name(path))
     definition = _with_upper_case(literal, "misfire", "overlap")
     if isinstance(definition.get("task"), dict):
@@ -101,22 +101,20 @@ def _name(path: Path) -> str:
     return "standard input" if str(path) == "-" else str(path)
 
 
-def _read_text(path: Path) -> str:
+def _read_bytes(path: Path) -> bytes:
     try:
-        return decode_file(sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes())
+        return sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes()
     except OSError as error:
         raise BadParameter(f"{_name(path)}: {error.strerror}") from None
-    except InvalidJson as error:
-        raise BadParameter(f"{_name(path)}: {error}") from None
 
 
-def _parse_twice(text: str, what: str, first_line: int = 1) -> tuple[Any, Any]:
+def _parse_twice(data: bytes, what: str, first_line: int = 1) -> tuple[Any, Any]:
     """Return the plain and the literal form of a document. Messages call it `what`, and count from `first_line`."""
-    plain = parse_json(text, what, numbers=Numbers.EXACT, first_line=first_line)
-    return plain, parse_json(text, what)
+    plain = parse_json(data, what, numbers=Numbers.EXACT, first_line=first_line)
+    return plain, parse_json(data, what)
 
 
-def _is_item(line: str) -> bool:
+def _is_item(line: bytes) -> bool:
     """Whether the line is a complete batch item, rather than the start of a longer document."""
     with suppress(InvalidJson):
         value = parse_document(line)
@@ -146,7 +144,8 @@ def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
     if "retry" in members:
         members["retry"] = _with_upper_case(members["retry"], "mode")
     if isinstance(members.get("available_at"), str):
-        members["available_at"] = as_rfc3339(members["available_at"])
+        with suppress(ValueError):  # `read` refuses such text, and shows the form that it expects.
+            members["available_at"] = datetime.fromisoformat(members["available_at"]).isoformat()
     try:
         return cast(SubmitTask, read(SubmitTask, members, place))
     except TypeMismatch as error:

@@ -1,15 +1,14 @@
-"""Reads JSON that people saved or typed: detects the encoding and explains common syntax errors.
+"""Reads JSON that people saved or typed, and explains common syntax errors.
 
 Messages never quote the text, because a credentials file contains a token.
 """
 
 import json
 import re
+from contextlib import suppress
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, JsonSyntaxError, Numbers, decode
-
-BOM = "\ufeff"
 
 # Each pattern is matched at the position where the parser stopped.
 _HINTS = (
@@ -18,40 +17,47 @@ _HINTS = (
     (re.compile(r"['\u2018\u2019\u201c\u201d]"), 'JSON strings need straight double quotes (")'),
     (re.compile(r"True|False|None|TRUE|FALSE|NULL"), "write true, false and null in lower case"),
     (re.compile(r"\t"), r"write a tab inside a string as \t"),
-    (re.compile(r"\n"), r"close the string, or write a line break inside it as \n"),
+    (re.compile(r"[\r\n]"), r"close the string, or write a line break inside it as \n"),
     (re.compile(r"\\(?!\")"), r"write a backslash inside a string as \\"),
     (re.compile(r"[\u00a0\u202f\u3000\u200b\ufeff]"), "remove the invisible character or non-ASCII space there"),
     (re.compile(r"[\uff0c\uff1a]"), "use an ASCII comma or colon, not a full-width one"),
 )
 
 
-def decode_file(data: bytes) -> str:
-    """Return the text of a UTF-8, UTF-16 or UTF-32 file, with `\\n` line ends. Raises InvalidJson.
-
-    A legacy encoding is refused: guessing the wrong one would silently change the text.
-    """
-    encoding = json.detect_encoding(data)
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        if not encoding.startswith("utf-8"):
-            raise InvalidJson(f"is not valid {encoding.upper()}; save it as UTF-8") from None
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise InvalidJson(f"is not UTF-8 (line {line}); save it as UTF-8") from None
-    return re.sub(r"\r\n?", "\n", text)
-
-
-def parse_document(text: str, *, numbers: Numbers = Numbers.EXACT, first_line: int = 1) -> Any:
+def parse_document(data: bytes | str, *, numbers: Numbers = Numbers.EXACT, first_line: int = 1) -> Any:
     """Parse one JSON document that starts at `first_line` of its file. Raises InvalidJson."""
-    text = text.lstrip(BOM)
-    if not text.strip():
-        raise InvalidJson("is empty")
     try:
-        return decode(text, numbers=numbers)
+        return json.loads(data, cls=_StrictDecoder, numbers=numbers)
+    except UnicodeError as error:
+        raise InvalidJson(f"is not Unicode text ({error}); save it as UTF-8") from None
     except JsonSyntaxError as error:
         cause = error.cause
-        place = f"line {first_line + cause.lineno - 1}, column {cause.colno}"
-        raise InvalidJson(f"is not valid JSON ({place}): {_explain(cause)}") from None
+    except json.JSONDecodeError as error:
+        cause = error
+    if not cause.doc.strip():
+        raise InvalidJson("is empty")
+    place = f"line {first_line + cause.lineno - 1}, column {cause.colno}"
+    raise InvalidJson(f"is not valid JSON ({place}): {_explain(cause)}")
+
+
+def split_lines(data: bytes) -> list[bytes]:
+    """Return the lines of a JSON Lines file in UTF-8, or no lines if it is one document or is not text."""
+    with suppress(UnicodeError, RecursionError):  # `parse_document` explains these.
+        try:
+            json.loads(data, parse_int=str)
+        except json.JSONDecodeError as error:
+            return error.doc.encode().splitlines()
+    return []
+
+
+class _StrictDecoder(json.JSONDecoder):
+    """Applies Orbit's rules for numbers and keys to the text that `json.loads` has read."""
+
+    def __init__(self, *, numbers: Numbers) -> None:
+        self._numbers = numbers
+
+    def decode(self, s: str, _w: Any = None) -> Any:
+        return decode(s.encode(), numbers=self._numbers)  # Encoding refuses the surrogates that `json.loads` allows.
 
 
 def _explain(error: json.JSONDecodeError) -> str:

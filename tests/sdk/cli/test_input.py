@@ -44,8 +44,9 @@ def test_unicode_files_and_input_are_read(
         (f"[\n{item_line('a')},\n{item_line('b')}\n]", ["a", "b"]),
     ],
 )
-def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: list[str]) -> None:
-    Path("in.json").write_bytes(text.encode())
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])
+def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: list[str], encoding: str) -> None:
+    Path("in.json").write_bytes(text.encode(encoding))
     api.success(batch_object([batch_item(index) for index in range(len(keys))]))
 
     assert orbit(BATCH).code == 0
@@ -74,15 +75,18 @@ def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: 
         (SUBMIT, r'{"a": "C:\data"}', r"as \\"),
         (SUBMIT, '{"a": NaN}', "NaN is not JSON"),
         (SUBMIT, '{"a": 1, "a": 2}', "'a' twice"),
-        (SUBMIT, '{\n"a": "订单"}'.encode("gbk"), "is not UTF-8 (line 2); save it as UTF-8"),
-        (SUBMIT, "{}".encode("utf-16")[:-1], "is not valid UTF-16"),
+        (SUBMIT, '{\n"a": "订单"}'.encode("gbk"), "save it as UTF-8"),
+        (SUBMIT, "{}".encode("utf-16")[:-1], "save it as UTF-8"),
+        (BATCH, item_line("a").replace("\u2028", "").encode("gbk"), "save it as UTF-8"),
+        (SUBMIT, b'{"a": "\xed\xa0\x80"}', "surrogates not allowed"),
         (SUBMIT, {**A_TASK, "priority": "5"}, "task.priority must be an integer"),
         (SUBMIT, {**A_TASK, "available_at": "2026-12-27T08:30:00"}, "time zone: write 2026-12-27T08:30:00Z"),
         (SUBMIT, {**A_TASK, "available_at": "2026-12-27 08:30"}, "missing the time zone"),
-        (SUBMIT, {**A_TASK, "available_at": "2026-12-27"}, "give date, time and time zone"),
+        (SUBMIT, {**A_TASK, "available_at": "2026-12-27"}, "time zone: write 2026-12-27T00:00:00Z"),
         (SUBMIT, {**A_TASK, "available_at": "01/02/2026 08:30Z"}, "such as 2026-"),
         (SUBMIT, {**A_TASK, "available_at": "2026-12-27 08:30 CST"}, "such as 2026-"),
-        (SUBMIT, {**A_TASK, "available_at": "2026-12-27T08:30:00+00:99"}, "such as 2026-"),
+        (SUBMIT, {**A_TASK, "available_at": "2026-12-27T08:30:00+25:00"}, "is not a valid time"),
+        (SUBMIT, {**A_TASK, "available_at": "2026/1/2 8:30 UTC"}, "such as 2026-"),
         (SUBMIT, {**A_TASK, "available_at": "0001-01-01T00:00:00+01:00"}, "is not a valid time"),
         (PLAN, {**A_PLAN, "task": {**A_TASK, "queue": ["reports"]}}, "task.queue must be a string"),
         (PLAN, {**A_PLAN, "task": {**A_TASK, "queue": 5}}, "task.queue must be a string"),
@@ -113,8 +117,7 @@ def test_bad_input_is_explained_and_not_sent(
     ("written", "sent"),
     [
         ("2026-12-27 08:30:00+08:00", "2026-12-27T00:30:00Z"),
-        ("2026-12-27t08:30z", "2026-12-27T08:30:00Z"),
-        ("2026/1/2 8:30 UTC", "2026-01-02T08:30:00Z"),
+        ("2026-12-27T08:30Z", "2026-12-27T08:30:00Z"),
         ("2026-12-27 08:30:00 -0530", "2026-12-27T14:00:00Z"),
         ("2026-12-27 08:30:00+01", "2026-12-27T07:30:00Z"),
         ("2026-12-27T08:30:00.1234567Z", "2026-12-27T08:30:00.123456Z"),

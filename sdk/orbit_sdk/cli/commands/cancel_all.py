@@ -10,7 +10,6 @@ from typer import BadParameter, Exit, Option, confirm
 
 from orbit_sdk.cli.options import Children, FairnessKeyFilter, Queue, TagFilter, normalized_id, one_tag
 from orbit_sdk.cli.session import ExitCode, session
-from orbit_sdk.cli.times import as_rfc3339
 from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
 from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.states import TaskState
@@ -115,7 +114,7 @@ def _time(text: str | None, option: str) -> datetime | None:
         return None
     rule = "must be a time with a time zone, such as 2026-12-27T08:30:00Z"
     try:
-        moment = datetime.fromisoformat(as_rfc3339(text))
+        moment = datetime.fromisoformat(text)
     except ValueError:
         raise BadParameter(rule, param_hint=option) from None
     if moment.tzinfo is None:

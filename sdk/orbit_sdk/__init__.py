@@ -62,6 +62,7 @@ from orbit_sdk.models.tasks import (
     Waiting,
 )
 from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
+from orbit_sdk.shared.version import VERSION as __version__
 from orbit_sdk.states import (
     BatchStatus,
     Decision,
@@ -74,7 +75,6 @@ from orbit_sdk.states import (
     TaskState,
 )
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.version import VERSION as __version__
 from orbit_sdk.worker import (
     Cancelled,
     ChildFailed,

@@ -14,7 +14,7 @@ from orbit_sdk.cli.project import Project
 from orbit_sdk.cli.session import ExitCode, print_json, session
 from orbit_sdk.encoding.terminal_text import escape_line, escape_text
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal
-from orbit_sdk.version import VERSION
+from orbit_sdk.shared.version import VERSION
 
 HELP = """The Orbit command-line client.
 

@@ -16,7 +16,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames, Secret
 from orbit_sdk.encoding.wire import Response
 from orbit_sdk.errors import ConnectionLost
-from orbit_sdk.version import USER_AGENT
+from orbit_sdk.shared.version import USER_AGENT
 
 # The server sends a frame at least this often.
 HEARTBEAT_SECONDS = 10

@@ -25,7 +25,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
-from orbit_sdk.version import USER_AGENT
+from orbit_sdk.shared.version import USER_AGENT
 
 PoolT = TypeVar("PoolT")
 

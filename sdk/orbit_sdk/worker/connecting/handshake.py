@@ -25,7 +25,7 @@ from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response, is_login_page
 from orbit_sdk.errors import ConnectionLost, OrbitError
 from orbit_sdk.limits import FRAME_BYTES_MAX
-from orbit_sdk.version import MIN_SERVER_VERSION, USER_AGENT
+from orbit_sdk.shared.version import MIN_SERVER_VERSION, USER_AGENT
 from orbit_sdk.worker.running.system.forks import detach_on_fork
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
-from orbit_sdk.version import MIN_SERVER_VERSION, VERSION
+from orbit_sdk.shared.version import MIN_SERVER_VERSION, VERSION
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.handlers import Reconciler
 from orbit_sdk.worker.handling.logs import LogBuffer

@@ -24,7 +24,7 @@ from orbit_sdk.contrib.django.server.installed import (
 )
 from orbit_sdk.contrib.django.server.options import WEAK_KEY, NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.version import VERSION
+from orbit_sdk.shared.version import VERSION
 
 
 @register

@@ -45,8 +45,8 @@ from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.publication import is_published
 from orbit_sdk.shared.stop_signals import stop_signals
+from orbit_sdk.shared.version import VERSION
 from orbit_sdk.states import Policy
-from orbit_sdk.version import VERSION
 
 USER = "orbit"  # the operator's user name on the admin site
 PROGRAM = "orbit-server"

@@ -22,7 +22,7 @@ from orbit_sdk.contrib.django.server.environment import inherited_environment, i
 from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.publication import is_published
-from orbit_sdk.version import VERSION
+from orbit_sdk.shared.version import VERSION
 
 # With -P, modules in the project's folder cannot shadow the server's dependencies.
 _SERVER = ("-P", "-m", "orbit_project.command")

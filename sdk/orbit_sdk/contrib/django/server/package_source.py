@@ -15,7 +15,7 @@ from urllib.parse import quote, urlsplit
 from urllib.request import url2pathname
 
 from orbit_sdk.shared.publication import is_published
-from orbit_sdk.version import VERSION
+from orbit_sdk.shared.version import VERSION
 
 SERVER_WHEEL = f"orbit_server-{VERSION}-py3-none-any.whl"
 SERVER_SDIST = f"orbit_server-{VERSION}.tar.gz"

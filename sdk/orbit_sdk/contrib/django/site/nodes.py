@@ -24,7 +24,7 @@ from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
 from orbit_sdk.shared.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Refusal, Request, sign
-from orbit_sdk.version import USER_AGENT
+from orbit_sdk.shared.version import USER_AGENT
 
 CONNECT_SECONDS = 3.0
 RESPONSE_SECONDS = 25.0  # for all servers together; gunicorn ends a worker after 30 seconds

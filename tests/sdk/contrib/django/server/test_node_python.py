@@ -14,7 +14,7 @@ from django.core.management import CommandError, call_command, load_command_clas
 from orbit_sdk.contrib.django.server.installed import ServerNotInstalled, server_command, server_environment
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.shared import publication
-from orbit_sdk.version import VERSION
+from orbit_sdk.shared.version import VERSION
 from tests.support.sdk.node_project import SECONDS, SECRET_KEY, Project, command_of
 from tests.support.server import ROOT
 

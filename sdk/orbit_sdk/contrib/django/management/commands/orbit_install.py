@@ -20,7 +20,7 @@ from orbit_sdk.contrib.django.server.package_source import (
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.publication import is_published
 from orbit_sdk.shared.stop_signals import exit_on_stop_signal
-from orbit_sdk.version import VERSION
+from orbit_sdk.shared.version import VERSION
 
 
 class Command(BaseCommand):

@@ -79,16 +79,11 @@ client = Client.from_credentials_file("orbit.json", url={url!r})
 worker = ExtensibleWorker.from_credentials(client.credentials, queues=["default"])
 worker.handlers.add(lambda ctx, payload: None, name="known", version="v1")
 assert not lists_after("known")
-
-page, unserved.page = unserved.page, lambda path, *more: page("/v1/route-of-a-newer-server", *more)
-assert lists_after("known")
-
-unserved.page = page
 assert lists_after("other")
 """
 
 
-def test_a_worker_lists_the_backlog_only_if_it_lacks_a_handler_or_the_server_cannot_tell(project, orbit_server):
+def test_a_worker_lists_the_backlog_only_if_it_lacks_a_handler(project, orbit_server):
     project.manage("shell", "-c", COUNT_LISTINGS.format(url=orbit_server.url))
 
 

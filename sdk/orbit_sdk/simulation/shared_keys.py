@@ -19,6 +19,8 @@ def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_b
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*_WAITING, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]
+    borrowers = [task for task in holders if task.replayed_from is not None and "sequence_key" in task.document]
+    holders = [task for task in holders if task not in borrowers] or borrowers
     return holders[-1] if holders else None
 
 

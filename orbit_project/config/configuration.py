@@ -201,7 +201,6 @@ class Configuration:
         None,
         "Databases of Django projects from which the node collects enqueued tasks. Needs the maintenance role",
     )
-    channel_layer_url: str | None = _setting(values.IGNORED, None, "Ignored. Orbit does not use a channel layer")
     reservation_ms: int = _ms(
         10_000,
         100,

@@ -193,7 +193,6 @@ WEB_URL: Final = Kind(
     found=partial(without_password, show_path=False),  # the path of a webhook is often its secret
 )
 WEBHOOK_URL: Final = replace(WEB_URL, show=WEB_URL.found)  # hides the path of a valid value too
-IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)  # for a setting that is accepted but unused
 
 
 def _clean_database_url(text: str) -> str:

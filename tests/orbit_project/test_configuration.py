@@ -28,7 +28,6 @@ DEFAULTS = {
     "ORBIT_UPSTREAM_TOKEN": None,
     "ORBIT_NOTIFY_URL": None,
     "ORBIT_WEBHOOK_NETWORKS": None,
-    "ORBIT_CHANNEL_LAYER_URL": None,
     "ORBIT_CLAIM_PACING": "work",
     "ORBIT_OUTBOXES": None,
     "ORBIT_LOG_FORMAT": None,
@@ -266,11 +265,6 @@ def test_lists_are_parsed_item_by_item():
 )
 def test_malformed_values_are_refused(name, text):
     assert name in problems_of({**PRODUCTION, name: text})
-
-
-@pytest.mark.parametrize("url", ["redis://:hunter2@cache/0", "redis://cache/0?password=hunter2", "hunter2"])
-def test_the_channel_layer_url_is_accepted_and_never_shown(url):
-    assert "hunter2" not in str(load({**PRODUCTION, "ORBIT_CHANNEL_LAYER_URL": url}).describe())
 
 
 def test_an_empty_value_of_an_optional_setting_means_none():

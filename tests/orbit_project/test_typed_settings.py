@@ -20,7 +20,6 @@ PLAIN = {variable.name: variable.default for variable in VARIABLES if variable.d
     "ORBIT_NOTIFY_URL": "https://hooks.example/orbit",
     "ORBIT_WEBHOOK_NETWORKS": "10.1.0.0/16",
     "ORBIT_OUTBOXES": "shop/live=mysql://shop:pw@db/shop,shop/test=sqlite:////srv/shop.sqlite3",
-    "ORBIT_CHANNEL_LAYER_URL": "redis://cache/0",
     "ORBIT_LOG_FORMAT": "console",
     "ORBIT_METRICS_TOKEN": "m" * 16,
 }

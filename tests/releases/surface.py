@@ -277,6 +277,8 @@ def fields(document: dict[str, Any], schema: Any, *, is_input: bool, path: str =
     """The dotted path of each field of a JSON schema, and each value of its enumerations."""
     if not isinstance(schema, dict):
         return
+    if "$ref" in schema and "properties" in schema:  # It adds members to the schema that it refers to.
+        yield from fields(document, {"properties": schema["properties"]}, is_input=is_input, path=path)
     schema = resolved(document, schema)
     if "default" in schema:
         yield from default(path, schema["default"])

@@ -1,6 +1,6 @@
-"""Compares the server's cost of a task without options with that in a recorded release.
+"""Compares the server's cost of a task without options with that in the latest release.
 
-`python -m bench.release_cost COMMIT`
+`python -m bench.release_cost`
 
 Each version has a process and a database on a private PostgreSQL. CPU time includes the process and the database.
 """
@@ -17,7 +17,7 @@ from pathlib import Path
 from bench.compare import servers
 from bench.compare.databases import PostgreSQL
 from bench.compare.processes import Program, cpu_seconds, running
-from tests.releases.archive import RELEASES, unpack
+from tests.releases.archive import latest, unpack
 from tools.environment import clean_environ
 from tools.steps import ROOT
 
@@ -25,9 +25,8 @@ ROUNDS, TASKS = 30, 100
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("release", choices=RELEASES)
-    release = parser.parse_args().release
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    release = latest()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="orbit-release-cost-")))
         checkouts = {"released": _unpack_with_tests(release, folder), "checkout": ROOT}

@@ -1,7 +1,6 @@
 """Runs plain tasks for `bench.release_cost`, with the server and test factories that PYTHONPATH selects."""
 
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
 import django
@@ -10,8 +9,7 @@ from django.core.management import call_command
 django.setup()
 call_command("migrate", verbosity=0)
 
-_HAS_QUERIES = find_spec("tasks_app.domain.tasks.queries") is not None  # Releases before 1.10.0 lack this package.
-reads = import_module("tasks_app.domain.tasks.queries.reads" if _HAS_QUERIES else "tasks_app.domain.tasks.reads")
+reads = import_module("tasks_app.domain.tasks.queries.reads")
 factories = import_module("tests.tasks_app.factories")
 query_costs = import_module("tests.support.domain.query_costs")
 tenant = factories.make_tenant()

@@ -3,9 +3,9 @@
 `python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private database, two nodes whose
 TLS connections to it can lose answers, clients and workers of two applications, and four Django projects. Several
 series of faults, dealt from the seed, run side by side: for the database, for processes, for each project, for the one
-of the Celery project's three copies that holds the shared jobs, old snapshots, limits that are set and removed, and a
-server of 1.7.0 that comes and goes. At the end everything is repaired, all work must end, and the auditor joins what
-everybody was told with the rows. Exits 1 on a broken promise, or if a kind of fault or of load occurred too rarely.
+of the Celery project's three copies that holds the shared jobs, old snapshots, and limits that are set and removed.
+At the end everything is repaired, all work must end, and the auditor joins what everybody was told with the rows.
+Exits 1 on a broken promise, or if a kind of fault or of load occurred too rarely.
 """
 
 import math

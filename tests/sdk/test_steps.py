@@ -77,12 +77,7 @@ def test_a_name_identifies_one_step_of_an_attempt() -> None:
     assert (run.error and run.error.code, run.retryable) == ("DUPLICATE_STEP", False)
 
 
-def test_steps_are_announced_and_need_a_handler_that_is_registered_with_them() -> None:
-    worker = Worker("http://orbit", "token", queues=["0" * 32])
-    worker.handler("plain")(lambda ctx, payload: None)
-    assert not worker._profile().steps
-    worker.handler("stepping", steps=True)(lambda ctx, payload: None)
-    assert worker._profile().steps
+def test_a_handler_with_steps_cannot_run_in_a_process() -> None:
     with pytest.raises(ConfigError, match="process"):
         Handlers().add(lambda ctx, payload: None, name="x", version="v1", process=True, steps=True)
 

@@ -1,4 +1,4 @@
-# The manual of 1.9.0 prints this file as `shop/backend.py`. Projects that have copied it must keep working.
+# A project has this file as `shop/backend.py`.
 from orbit_sdk.contrib.django import OrbitBackend
 from shop.caller import caller
 

@@ -1,4 +1,4 @@
-# The manual of 1.9.0 prints this file as `shop/caller.py`. Projects that have copied it must keep working.
+# A project has this file as `shop/caller.py`.
 from contextlib import contextmanager
 from contextvars import ContextVar
 

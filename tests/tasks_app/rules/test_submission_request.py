@@ -62,7 +62,7 @@ def test_a_minimal_task_has_the_defaults_of_the_contract():
     request = request_of()
     assert astuple(request)[:5] == (QUEUE, "file.convert", "v1", "v1", '{"source_ref": "objects/input-001.txt"}')
     defaults = {name: value for name in OPTIONAL if (value := getattr(request, name)) is not None}
-    assert defaults == {"retry": NEVER, "tags": ()}
+    assert defaults == {"retry": NEVER, "tags": (), "undo": False}
     assert semantic_fault(request, Policy.AGED) is None
     assert time_fault(request, NOW) is None
 

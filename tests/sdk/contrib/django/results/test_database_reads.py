@@ -164,6 +164,25 @@ def test_a_running_task_is_found_by_tag_among_many_ready_ones(tasks, start, orbi
     assert len(backend.reader.cancelable_with_tag(tag)) == FEW_TAGGED_MAX + 2
 
 
+def test_a_tag_cancels_its_child_of_a_shared_task_that_is_spared(tasks, start, orbit):
+    tag = secrets.token_hex(4)
+    send = tasks.send.using(unique=tag)
+    job = send.enqueue("ada")
+    running = start(job.id)
+    parent = {
+        "parent_task_id": running.offer["task"]["task_id"],
+        "parent_fencing_token": running.offer["fencing_token"],
+    }
+    child = submit(orbit, tags=[tag], **parent)
+    send.using(tags=tag).enqueue("ada")
+    Relay(orbit).run_once()
+
+    send.get_backend().cancel_all(tag=tag)
+    Relay(orbit).run_once()
+
+    assert (orbit.get_task(job.id).cancel_requested, orbit.get_task(child).state) == (False, "CANCELED")
+
+
 @without_node
 def test_a_page_of_results_by_tag_takes_few_queries(tasks, orbit):
     tasks.add.using(tags="page").enqueue_many([((1, 2), {})] * 40)

@@ -281,6 +281,20 @@ def test_entries_with_one_unique_key_share_a_task_that_an_unsent_call_does_not_c
     assert entry("first").task_id == entry("second").task_id != entry("canceled").task_id
 
 
+def test_the_repeat_of_a_call_that_was_canceled_unsent_gets_its_task_after_pruning(relays: Relays) -> None:
+    call = SubmitTask("work", "h", "canceled")
+    outbox.add("canceled", call)
+    OutboxControl(outbox.reference_of("canceled"), InMemoryOrbit).cancel(None)
+    relays.send(2)
+    task_id = entry("canceled").task_id
+    OutboxEntry.objects.all().delete()
+
+    outbox.add("canceled", call)
+    relays.send()
+
+    assert (entry("canceled").state, entry("canceled").task_id, relays.waiting()) == ("SENT", task_id, [])
+
+
 def test_a_refused_cancel_does_not_hold_up_its_burst(relays: Relays) -> None:
     debounced("old")
     relays.before.append(down)

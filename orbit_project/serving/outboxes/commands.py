@@ -10,7 +10,6 @@ to understand the command (`too_old`), the command is retried too, because an up
 """
 
 import hashlib
-import json
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -18,6 +17,7 @@ from typing import Final, Protocol
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from orbit_project.serving.outboxes.forms import placeholder_of
 from orbit_project.serving.outboxes.schedules import apply_change
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay, cancel_of
@@ -39,7 +39,6 @@ from tasks_app.errors import (
     PayloadTooLarge,
     PermissionDenied,
 )
-from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.outbox import commands, schedules, too_old
 from tasks_app.shared.outbox.bulk_cancels import CancelAnswer, RoundDelivery
@@ -49,7 +48,6 @@ from tasks_app.shared.outbox.erasures import DUE_ERASURES, Database, erase_due
 from tasks_app.shared.outbox.table import COMMAND_TABLE
 from tasks_app.shared.outbox.tree_cancels import CancelRequest
 from tasks_app.states import FINAL_STATES
-from tasks_app.wire.strict_json import parse_document
 
 _log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
 LONGEST_DELAY_SECONDS: Final = 60
@@ -144,7 +142,7 @@ class _Delivery(RoundDelivery[None]):
         queue_ids = queues_by_name(principal.namespace_id)
         try:
             submissions = [
-                submission_of(principal, queue_ids, key, _placeholder(request)) for key, request in requests.items()
+                submission_of(principal, queue_ids, key, placeholder_of(request)) for key, request in requests.items()
             ]
             # `accept_some` handles only as many submissions as fit into one transaction.
             outcomes = zip(requests, accept_some(principal, submissions), strict=False)
@@ -177,7 +175,7 @@ class _Delivery(RoundDelivery[None]):
         self.postpone(command, delay, code, message)
 
     def _submit_placeholder(self, key: str, request: str) -> str:
-        return _accepted_id(self._project.submit_one(self._principal, key, _placeholder(request), any_form=False))
+        return _accepted_id(self._project.submit_one(self._principal, key, placeholder_of(request), any_form=False))
 
     def _holder(self, key: str, request: str) -> str | None:
         """Return the ID of the task that has the idempotency key, or None if that task is a different call.
@@ -224,14 +222,6 @@ def _accepted_id(outcome: Outcome) -> str:
     if isinstance(outcome, OrbitError):
         raise outcome
     return outcome.receipt.task_id
-
-
-def _placeholder(request: str) -> str:
-    """Return the request for the same task, but with a delay, and a deadline so soon after it that it cannot start."""
-    nodes = parse_document(request).members()
-    members = {name: node.raw for name, node in nodes.items() if name not in ("available_at", "debounce")}
-    members |= {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_EXPIRES_IN_MS)}
-    return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"
 
 
 def _has_ended(principal: Principal, task_id: str) -> bool:

@@ -18,6 +18,7 @@ from typing import Final
 from tasks_app.domain.tasks.submission.values import Accepted, Receipt
 from tasks_app.errors import OrbitError
 from tasks_app.instants import parse_rfc3339
+from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.wire.strict_json import parse_document
 
@@ -44,6 +45,13 @@ def equivalent_forms(request: str) -> list[str]:
         for shape in (without_id, payload)
         for level in possible_levels(priority)
     ]
+
+
+def placeholder_of(request: str) -> str:
+    """Return the request for the same task, but with a delay, and a deadline so soon after it that it cannot start."""
+    nodes = parse_document(request).members()
+    members = {name: node.raw for name, node in nodes.items() if name not in ("available_at", "debounce")}
+    return _object(members | {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_EXPIRES_IN_MS)})
 
 
 def same_call_of(conflict: OrbitError) -> Accepted | None:

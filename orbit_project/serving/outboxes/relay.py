@@ -29,7 +29,7 @@ from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.commands import LONGEST_DELAY_SECONDS, Commands
 from orbit_project.serving.outboxes.entries import KEY_INDEX, Entry, EntryTable
-from orbit_project.serving.outboxes.forms import equivalent_forms, same_call_of
+from orbit_project.serving.outboxes.forms import equivalent_forms, placeholder_of, same_call_of
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
 from tasks_app.domain.tasks.cancels.standing_cancels import clock_correction
 from tasks_app.domain.tasks.queries import reads
@@ -323,7 +323,8 @@ class Outbox:
 
         The key is already in use, so no task is created. A form that matches gets the earlier task's receipt.
         """
-        for form in equivalent_forms(request) or [request]:
+        # If the call was canceled in the outbox, a placeholder has its key.
+        for form in (*(equivalent_forms(request) or [request]), placeholder_of(request)):
             try:
                 submission = submission_of(principal, queue_ids, key, form)
             except InvalidArgument:  # a priority that this namespace does not have

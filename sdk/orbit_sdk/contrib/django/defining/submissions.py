@@ -31,6 +31,7 @@ from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_t
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
+from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.call_digests import is_call
 from orbit_sdk.states import Policy
@@ -154,6 +155,13 @@ def _definition_of_entry(submission: SubmitTask) -> Definition:
     return Definition(options_of(declared).aliases or ())
 
 
+def placeholder_of(task: SubmitTask) -> SubmitTask:
+    """Return what a relay submits for a call that was canceled unsent. It is due in a day, and expires 1 ms later."""
+    return replace(
+        task, available_at=None, debounce=None, delay_ms=PLACEHOLDER_DELAY_MS, expires_in_ms=PLACEHOLDER_EXPIRES_IN_MS
+    )
+
+
 def find_same_call(
     client: OrbitClient, key: str, task: SubmitTask, definition: Definition | None = None, *, deadline: float = 0.0
 ) -> Accepted | None:
@@ -164,7 +172,8 @@ def find_same_call(
     The key is taken, so none of these requests creates a task. Raises OrbitError if Orbit gives no certain answer
     within `deadline` seconds.
     """
-    for form in other_forms(key, task):
+    # If the call was canceled in the outbox, a placeholder has its key.
+    for form in (*other_forms(key, task), placeholder_of(task)):
         try:
             return client.submit_task_until_known(key, form, deadline=deadline)
         except (IdempotencyConflict, InvalidArgument):  # not this form, or a level that the namespace does not have

@@ -16,7 +16,7 @@ The cancel then goes to whichever task has the key.
 import logging
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 
 from django.db import connections
@@ -24,7 +24,7 @@ from django.db import connections
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import jittered
 from orbit_sdk.client.restarts import without_retries
-from orbit_sdk.contrib.django.defining.submissions import find_same_call
+from orbit_sdk.contrib.django.defining.submissions import find_same_call, placeholder_of
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import decode_request
 from orbit_sdk.contrib.django.outbox.relay.outages import Outage
@@ -43,7 +43,6 @@ from orbit_sdk.errors import (
     PayloadTooLarge,
     PermissionDenied,
 )
-from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.shared.outbox import commands, schedules, too_old
@@ -260,11 +259,4 @@ def _read_answers(answer: Answer) -> dict[str, CancelAnswer]:
 
 
 def _placeholder(request: str) -> SubmitTask:
-    """Return the task of a stored request, changed so that it is due in a day and expires 1 ms later."""
-    return replace(
-        decode_request(request),
-        available_at=None,
-        debounce=None,
-        delay_ms=PLACEHOLDER_DELAY_MS,
-        expires_in_ms=PLACEHOLDER_EXPIRES_IN_MS,
-    )
+    return placeholder_of(decode_request(request))

@@ -12,7 +12,7 @@ from tests.combinations.runner import run
 from tests.support.fixtures import empty_tables
 
 needs_a_server = pytest.mark.server_only("the project and the server need a connection each")
-SEEDS = [*range(20), 22, 32, 34]  # The last three break a rule each on release 1.9.0.
+SEEDS = [*range(20), 22, 32, 34]  # CI runs the last three on each engine.
 
 
 @pytest.fixture

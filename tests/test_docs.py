@@ -111,7 +111,7 @@ def test_every_frame_of_the_protocols_conversation_is_a_valid_message():
 
 
 def test_the_protocols_page_explains_every_close_code():
-    assert [int(code) for code, *_ in _rows(WORKER_PROTOCOL, "Close codes")] == sorted(CloseCode)
+    assert [int(code.rstrip(" ★")) for code, *_ in _rows(WORKER_PROTOCOL, "Close codes")] == sorted(CloseCode)
 
 
 def test_the_protocols_page_explains_every_message():

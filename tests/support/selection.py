@@ -36,7 +36,7 @@ SLOW_IN_CI = (
     *(f"tests/sdk/real/test_{name}.py" for name in ("atomic_tasks", "on_failure", "sequence_overlaps")),
     *(f"tests/sdk/real/test_slow_links.py::test_large_{name}" for name in ("results", "offers[started]")),
     *(f"tests/sdk/contrib/django/worker/test_{name}.py" for name in ("long_workflows", "snoozes")),
-    *("tests/releases/", "tests/guides/", COMBINATIONS, "tests/deploy/test_restarts.py"),
+    *("tests/releases/", "tests/guides/", COMBINATIONS, "tests/deploy/test_restarts.py", "tests/test_node_worker.py"),
     "tests/deploy/test_orderly_stops.py::test_deploys_do_not_fail_a_task_that_outlasts_each_drain",
     *(f"tests/lifecycle_app/test_{name}.py" for name in ("crashes", "lifecycle_over_sockets")),
     *(f"tests/sdk/contrib/celery/test_{name}.py" for name in ("crashes", "oracle")),

@@ -1,56 +1,8 @@
-"""Limits that the SDK checks before it sends; a test compares them with the server's."""
+"""Limits that the SDK checks before it sends."""
 
-KIB = 1024
-BODY_BYTES_MAX = 384 * KIB
-BATCH_BODY_BYTES_MAX = 512 * KIB
-# The levels of {"items": [{"task": …}]}. They do not count toward the limit on nesting, so that a task may be nested as
-# deeply in a batch as alone.
-BATCH_ENVELOPE_LEVELS = 3
-PAYLOAD_BYTES_MAX = 256 * KIB
-RESULT_BYTES_MAX = 256 * KIB
-ERROR_DETAILS_BYTES_MAX = 64 * KIB
-ERROR_CODE_LENGTH_MAX = 128
-ERROR_MESSAGE_LENGTH_MAX = 4096
-PROGRESS_MESSAGE_LENGTH_MAX = 1000
-LOG_BYTES_MAX = 64 * 1024
-NAME_LENGTH_MAX = 128
-HORIZON_MS_MAX = 315_360_000_000  # 3,650 days: the longest delay or time until a deadline
-HOLD_MS_MAX = 86_400_000  # 1 day
-PLAN_INTERVAL_MS_MAX = 31_622_400_000  # 366 days
-WAIT_MS_MAX = 30_000  # of a long poll
-PAGE_LIMIT_MIN, PAGE_LIMIT_MAX = 1, 200
-BATCH_ITEMS_MIN, BATCH_ITEMS_MAX = 1, 32
-REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX = 1, 500
-# A namespace's policy is STRICT, where the higher priority always goes first, or AGED, where waiting tasks catch up.
-STRICT_PRIORITY_MIN, STRICT_PRIORITY_MAX = -9, 9
-AGED_PRIORITY_MIN, AGED_PRIORITY_MAX = 0, 9
-RETRY_ATTEMPTS_MAX = 100
-RETRY_ATTEMPTS_DEFAULT = 3
-RETRY_INITIAL_BACKOFF_MS_DEFAULT = 1_000
-RETRY_MAX_BACKOFF_MS_DEFAULT = 60_000
-RETRY_MULTIPLIER_DEFAULT = 2
-QUEUE_WEIGHT_MIN, QUEUE_WEIGHT_MAX = 1, 100
-KEY_WEIGHT_MIN, KEY_WEIGHT_MAX = 1, 100
-QUOTA_MAX = 2**53 - 1  # the largest integer that every JSON parser reads exactly
-START_RATE_STARTS_MAX = 1_000_000
-START_RATE_PER_MS_MAX = 2_678_400_000  # 31 days
-DEBOUNCE_WAIT_MS_MAX = 86_400_000  # 1 day
+from orbit_sdk.shared.limits import *  # noqa: F403
+
 # The times of the placeholder that a relay submits for a task that was canceled in the outbox. It expires 1 ms after it
 # becomes due, so it does not run even if the cancel is refused. The server recognizes a placeholder by these values.
 PLACEHOLDER_DELAY_MS = 86_400_000
 PLACEHOLDER_EXPIRES_IN_MS = PLACEHOLDER_DELAY_MS + 1
-
-# The worker protocol. A frame is one WebSocket message, and `hello` is the first that a worker sends.
-FRAME_BYTES_MAX = 1024 * KIB
-CAPACITY_MIN, CAPACITY_MAX = 1, 1000  # the tasks that one worker has at a time, including prefetched ones
-HELLO_QUEUES_MAX = 512
-HELLO_HANDLERS_MAX = 4096
-MESSAGE_ITEMS_MAX = 64
-INBOUND_FRAMES_IN_FLIGHT_MAX = 64
-
-# Steps and signals.
-SIGNAL_PREFIX = "signal:"  # marks the step names under which signals are stored
-SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
-WAIT_SIGNALS_MAX = 16  # that one wait may name
-STEPS_MAX = 1000
-STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together

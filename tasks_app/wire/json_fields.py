@@ -7,16 +7,44 @@ encodings of ids and times. Ranges, lengths, characters and enums are checked by
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Final
+from typing import Final, TypeVar
 
-from tasks_app.errors import Detail, InvalidArgument
+from tasks_app.errors import Detail, InvalidArgument, PayloadTooLarge
 from tasks_app.ids import is_id
 from tasks_app.instants import parse_rfc3339
+from tasks_app.shared.declarations import Fault, Message, value_faults
+from tasks_app.shared.decoding import Malformed, decode
 from tasks_app.wire.strict_json import JsonNode, child_path
 
+T = TypeVar("T")
+M = TypeVar("M", bound=Message)
 # An integer with more digits is far outside every range of Orbit: 64-bit columns end at 19 digits.
 _INTEGER_DIGITS_MAX: Final = 30
 _UNKNOWN_FIELDS_REPORTED_MAX: Final = 20
+
+
+def read_structure(node: JsonNode, declaration: type[T]) -> T:
+    """Returns the node as the declared type, without checking its values. Raises InvalidArgument."""
+    try:
+        return decode(node.raw, declaration, node.path)
+    except Malformed as error:
+        raise refusal([fault.detail() for fault in error.faults]) from None
+
+
+def read_message(node: JsonNode, declaration: type[M]) -> M:
+    """Returns the node as a valid message. Raises InvalidArgument or PayloadTooLarge."""
+    message = read_structure(node, declaration)
+    if error := error_of(value_faults(message, node.path)):
+        raise error
+    return message
+
+
+def error_of(faults: Sequence[Fault]) -> InvalidArgument | PayloadTooLarge | None:
+    """Returns one error for these faults, if there are any. A value that is too large is reported alone."""
+    for fault in faults:
+        if fault.is_too_large:
+            return PayloadTooLarge(f"{fault.field}: {fault.reason}", details=[fault.detail()])
+    return refusal([fault.detail() for fault in faults]) if faults else None
 
 
 class Fields:

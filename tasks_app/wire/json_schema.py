@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+import msgspec
+
 Schema = dict[str, Any]
 
 STRING: Final[Schema] = {"type": "string"}
@@ -12,6 +14,22 @@ BOOLEAN: Final[Schema] = {"type": "boolean"}
 
 def ref(name: str) -> Schema:
     return {"$ref": f"#/components/schemas/{name}"}
+
+
+def declared(*declarations: Any, ref_template: str = "#/components/schemas/{name}") -> dict[str, Schema]:
+    """Returns the schemas of these messages and of those inside them, by class name."""
+    _, components = msgspec.json.schema_components(declarations, ref_template=ref_template)
+    return {name: _published(schema) for name, schema in components.items()}
+
+
+def _published(schema: Schema) -> Schema:
+    """Removes what only concerns Python: the class's name and docstring, and the defaults that mean "omitted"."""
+    properties = {
+        name: {key: value for key, value in member.items() if key != "default" or value not in (None, [])}
+        for name, member in schema["properties"].items()
+    }
+    kept = {key: value for key, value in schema.items() if key not in ("title", "description") and value != []}
+    return {**kept, "properties": properties}
 
 
 def integer(minimum: int, maximum: int | None = None, **more: Any) -> Schema:

@@ -17,11 +17,14 @@ import json
 import re
 from array import array
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Final, NoReturn
 
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
+from tasks_app.shared.declarations import child_path as child_path
+from tasks_app.shared.declarations import quote_key
 
 # A number is stored as its text, prefixed with this marker. No string in a document can begin with it, because lone
 # surrogates are rejected. This distinguishes numbers from strings in parsed values and in the canonical form, without
@@ -33,9 +36,8 @@ _NOT_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
 _NOT_WHITE_SPACE = re.compile(r"[^ \t\n\r]")
 _SURROGATE_PAIR = re.compile(r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}")
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
-_PLAIN_KEY = re.compile(r"[A-Za-z0-9_]{1,64}", re.ASCII)
-_PLAIN_KEY_AND_COLON = re.compile(rf'"({_PLAIN_KEY.pattern})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
-_KEY_SHOWN_MAX = 64
+_STRUCTURE = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]', re.DOTALL)  # a string, a bracket or a comma
+_PLAIN_KEY_AND_COLON = re.compile(r'"([A-Za-z0-9_]{1,64})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
 _EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members gets its member nodes only on demand.
 _PATH_LEVELS_MAX = 6  # depth limit of an error's path; a deeper error is reported at its ancestor
 
@@ -53,7 +55,7 @@ def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen: set[str] = set()
         for key, _ in pairs:
             if key in seen:
-                raise _Fault(f"the key {_quote_key(key)} occurs twice in one object")
+                raise _Fault(f"the key {quote_key(key)} occurs twice in one object")
             seen.add(key)
     return members
 
@@ -147,14 +149,12 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Jso
 
     A `str` is a frame whose UTF-8 was checked by the transport.
     """
-    text, encoded = _decode(body)
+    text, encoded = _decode(body, depth_max)
     start = _after_white_space(text, 0)
     if start == len(text):
         raise InvalidArgument.field("", "the body is required and must not be empty")
-    # The next two checks look for escapes in the raw bytes. In `\\ud800`, the second backslash does not begin one.
-    without_escaped_backslashes = encoded.replace(rb"\\", b"") if b"\\" in encoded else encoded
-    _check_surrogates(without_escaped_backslashes)
-    _check_depth(without_escaped_backslashes, depth_max)
+    _check_surrogates(text, depth_max)
+    _check_depth(text, encoded, depth_max)
     node = _read(text, start)
     end = _after_white_space(text, node._end)
     if end != len(text):
@@ -181,36 +181,33 @@ def is_plain_string(value: Any) -> bool:
     return type(value) is str and not value.startswith(_NUMBER_MARK)
 
 
-def child_path(path: str, key: str) -> str:
-    """The path of member `key` of the object at `path`: `items[3].task.priority`."""
-    if _PLAIN_KEY.fullmatch(key) is None:
-        return f"{path}[{_quote_key(key)}]"
-    return f"{path}.{key}" if path else key
-
-
-def _decode(body: bytes | str) -> tuple[str, bytes]:
+def _decode(body: bytes | str, depth_max: int) -> tuple[str, bytes]:
     """Returns the body both as text and as UTF-8. Raises InvalidArgument."""
     try:
         text = body if isinstance(body, str) else body.decode("utf-8")
         encoded = text.encode("utf-8") if isinstance(body, str) else body
     except UnicodeDecodeError as fault:
-        raise InvalidArgument.field("", "must be valid UTF-8", offset=fault.start) from None
+        before = fault.object[: fault.start].decode("utf-8")
+        path = _path_at(before, len(before), depth_max)
+        raise InvalidArgument.field(path, "must be valid UTF-8", offset=fault.start) from None
     except UnicodeEncodeError as fault:
-        raise InvalidArgument.field("", "must not contain a lone surrogate", offset=fault.start) from None
+        path = _path_at(fault.object, fault.start, depth_max)
+        raise InvalidArgument.field(path, "must not contain a lone surrogate", offset=fault.start) from None
     if text.startswith("\ufeff"):
         raise InvalidArgument.field("", "must not begin with a byte order mark")
     return text, encoded
 
 
-def _check_surrogates(encoded: bytes) -> None:
-    """Rejects lone surrogates. `encoded` has its escaped backslashes removed, so each backslash begins an escape."""
-    if b"\\ud" not in encoded and b"\\uD" not in encoded:
+def _check_surrogates(text: str, depth_max: int) -> None:
+    if "\\ud" not in text and "\\uD" not in text:
         return
-    if _SURROGATE.search(_SURROGATE_PAIR.sub(" ", encoded.decode("utf-8"))):
-        raise InvalidArgument.field("", "must not contain a lone surrogate")
+    # Without the escaped backslashes, each backslash begins an escape. The replacements keep the offsets.
+    without_pairs = _SURROGATE_PAIR.sub(" " * len(r"\ud83d\ude00"), text.replace("\\\\", "  "))
+    if lone := _SURROGATE.search(without_pairs):
+        raise InvalidArgument.field(_path_at(text, lone.start(), depth_max), "must not contain a lone surrogate")
 
 
-def _check_depth(encoded: bytes, depth_max: int) -> None:
+def _check_depth(text: str, encoded: bytes, depth_max: int) -> None:
     """Checks the nesting depth before scanning, by counting brackets outside strings.
 
     This count and the scanner agree on where strings begin and end, up to the first syntax error. Later brackets may be
@@ -218,12 +215,13 @@ def _check_depth(encoded: bytes, depth_max: int) -> None:
     """
     if encoded.count(b"[") + encoded.count(b"{") <= depth_max:
         return
-    # Without the escaped quotes, every second piece between quotes lies outside the strings.
-    outside = b"".join(encoded.replace(rb"\"", b"").split(b'"')[::2])
+    # Without the escaped backslashes and quotes, every second piece between quotes lies outside the strings.
+    outside = b"".join(encoded.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"')[::2])
     # Each opening bracket becomes +1 and each closing one -1, so the running sum is the depth.
     steps = array("b", outside.translate(_BRACKET_STEPS, _NOT_BRACKETS))
     if max(accumulate(steps), default=0) > depth_max:
-        raise InvalidArgument.field("", f"must not be nested deeper than {depth_max} levels", limit=depth_max)
+        path = _path_at(text, len(text), depth_max)
+        raise InvalidArgument.field(path, f"must not be nested deeper than {depth_max} levels", limit=depth_max)
 
 
 def _read(text: str, start: int) -> JsonNode:
@@ -328,9 +326,33 @@ def _after_white_space(text: str, at: int) -> int:
     return len(text) if found is None else found.start()
 
 
-def _quote_key(key: str) -> str:
-    """A key as it may appear in a message: escaped and short, whatever was sent."""
-    return json.dumps(key if len(key) <= _KEY_SHOWN_MAX else key[:_KEY_SHOWN_MAX] + "…")
+def _path_at(text: str, offset: int, depth_max: int) -> str:
+    """Returns the path of the value at `offset`, or of an earlier one that is too deep, up to a few levels down.
+
+    The text may be invalid, so this only follows its strings, brackets and commas.
+    """
+    steps: list[str | int | None] = []  # for each open bracket, the current key or index; None before a key
+    for match in _STRUCTURE.finditer(text, 0, offset):
+        part = match[0]
+        if part in ("[", "{"):
+            if len(steps) == depth_max:
+                break
+            steps.append(0 if part == "[" else None)
+        elif not steps:
+            continue
+        elif part in ("]", "}"):
+            steps.pop()
+        elif part == ",":
+            steps[-1] = steps[-1] + 1 if isinstance(steps[-1], int) else None
+        elif steps[-1] is None:
+            with suppress(json.JSONDecodeError):  # The fault may be in this key, which then has no end.
+                steps[-1] = _scan_string(part, 1, True)[0]
+    path = ""
+    for step in steps[:_PATH_LEVELS_MAX]:
+        if step is None:
+            break
+        path = f"{path}[{step}]" if isinstance(step, int) else child_path(path, step)
+    return path
 
 
 def _faulty_path(text: str, start: int) -> str:

@@ -93,5 +93,6 @@ def test_the_sdk_needs_neither_django_nor_a_database():
     assert {canonicalize_name(Requirement(line).name) for line in SDK["dependencies"]} == {
         "cronsim",
         "httpx2",
+        "msgspec",
         "websockets",
     }

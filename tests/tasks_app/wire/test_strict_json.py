@@ -31,17 +31,7 @@ def payload_of(body: str) -> JsonNode:
         (b"", "the body is required and must not be empty"),
         (b" \n", "the body is required and must not be empty"),
         (b"\xef\xbb\xbf{}", "must not begin with a byte order mark"),
-        (b'{"a": "\xff"}', "must be valid UTF-8"),
-        (b'{"a": "\xc0\x80"}', "must be valid UTF-8"),
-        (b'{"a": "\xed\xa0\x80"}', "must be valid UTF-8"),
-        (b'{"a": "\xf4\x90\x80\x80"}', "must be valid UTF-8"),
-        (b'{"a": "\\ud800"}', "must not contain a lone surrogate"),
-        (b'{"a": "\\uDC00"}', "must not contain a lone surrogate"),
-        (b'{"a": "\\ud800\\ud800\\udc00"}', "must not contain a lone surrogate"),
-        (b'{"a": "\\udc00\\ud800"}', "must not contain a lone surrogate"),
-        (b'{"a": "\\ud800x\\udc00"}', "must not contain a lone surrogate"),
         (b'{"\\ud800": 1}', "must not contain a lone surrogate"),
-        (b'{"payload": {"a": ["\\udfff"]}}', "must not contain a lone surrogate"),
         (b"{} {}", "must be a single JSON value with nothing after it"),
         (b"{}x", "must be a single JSON value with nothing after it"),
         (b"{}\0", "must be a single JSON value with nothing after it"),
@@ -53,6 +43,29 @@ def test_what_is_no_strict_document_is_refused_with_its_reason(body: bytes, reas
     detail = refusal_of(body)
     assert detail["field"] == ""
     assert detail["reason"] == reason
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        *((text, "must be valid UTF-8") for text in (b"\xff", b"\xc0\x80", b"\xed\xa0\x80", b"\xf4\x90\x80\x80")),
+        *(
+            (text, "must not contain a lone surrogate")
+            for text in (rb"\ud800", rb"\uDC00", rb"\ud800\ud800\udc00", rb"\udc00\ud800", rb"\\\ud800x\udc00")
+        ),
+    ],
+)
+@pytest.mark.parametrize(
+    ("template", "place"),
+    [
+        (b'{"a": "%s"}', "a"),
+        (b'{"items": [{"a": "[,\\\\"}, "\\"{\\ud83d\\ude00\xc3\xa9", {"b": [], "task": ["x%s"]}]}', "items[2].task[0]"),
+        (b'{"items": [{"a": 1, "b%s": 1}]}', "items[0]"),
+    ],
+)
+def test_invalid_unicode_is_refused_with_its_place(text: bytes, reason: str, template: bytes, place: str):
+    detail = refusal_of(template % text)
+    assert (detail["field"], detail["reason"]) == (place, reason)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +161,8 @@ def test_the_root_is_level_one_and_level_64_is_the_last(opening: str):
     closing = "]" if opening == "[" else "}"
     assert parse_document(opening * 63 + "[1]" + closing * 63).raw
     detail = refusal_of(opening * 64 + "[1]" + closing * 64)
-    assert detail == {"field": "", "reason": "must not be nested deeper than 64 levels", "limit": 64}
+    place = "[0]" * 6 if opening == "[" else "a.a.a.a.a.a"
+    assert detail == {"field": place, "reason": "must not be nested deeper than 64 levels", "limit": 64}
 
 
 @pytest.mark.parametrize("depth", [65, 1_000, 100_000])

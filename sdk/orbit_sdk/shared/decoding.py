@@ -1,0 +1,134 @@
+"""Decodes JSON as a declared type, and says which field has the wrong structure.
+
+msgspec decodes a sound document. Its errors are only text, and name one fault, so any other document is read again,
+member by member. Neither refuses duplicate keys: the server's `strict_json.py` does that first.
+"""
+
+import re
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final, TypeVar
+
+from msgspec import Raw, ValidationError, inspect, json
+
+from .declarations import Fault, child_path, unwrapped
+
+T = TypeVar("T")
+# An integer with more digits is far outside every range of Orbit: 64-bit columns end at 19 digits.
+_INTEGER_DIGITS_MAX: Final = 30
+_UNKNOWN_FIELDS_REPORTED_MAX: Final = 20
+_INTEGER: Final = re.compile(rb"-?[0-9]+")
+_NUMBER_STARTS: Final = b"-0123456789"
+
+
+class Malformed(ValueError):
+    """A document does not have the declared structure."""
+
+    def __init__(self, *faults: Fault) -> None:
+        super().__init__(f"{faults[0].field}: {faults[0].reason}")
+        self.faults = faults
+
+
+def decode(text: str, declaration: type[T], path: str = "") -> T:
+    """Return the valid JSON `text`, which is at `path` in its document, as the declared type. Raises Malformed."""
+    decoder, info = _prepared(declaration)  # type: ignore[arg-type]
+    value: T
+    if r"\u0000" not in text:  # msgspec accepts it in any string.
+        with suppress(ValidationError):
+            value = decoder.decode(text)
+            return value
+    value = _read(json.decode(text, type=Raw), info, path)
+    return value
+
+
+def text_of(value: Raw | None) -> str | None:
+    """Return a JSON value exactly as it was sent."""
+    return None if value is None else str(value, "utf-8")
+
+
+@cache
+def _prepared(declaration: type) -> tuple[json.Decoder[Any], inspect.Type]:
+    return json.Decoder(declaration), inspect.type_info(declaration)
+
+
+def _read(raw: Raw, annotated: inspect.Type, path: str) -> Any:
+    info, extra, is_nullable = unwrapped(annotated)
+    if isinstance(info, inspect.RawType):
+        return raw
+    if bytes(raw) == b"null":
+        if is_nullable:
+            return None
+        raise Malformed(Fault(path, "must not be null"))
+    if isinstance(info, inspect.StructType):
+        return _read_object(raw, info, path)
+    if isinstance(info, inspect.ListType | inspect.VarTupleType):
+        elements = _read_array(raw, info, path)
+        return elements if isinstance(info, inspect.ListType) else tuple(elements)
+    if isinstance(info, inspect.StrType):
+        return _read_string(raw, info.pattern, extra.get("reason", ""), path)
+    if isinstance(info, inspect.IntType):
+        return _read_integer(bytes(raw), path)
+    if isinstance(info, inspect.BoolType):
+        return _as(bool, raw, path, "must be true or false")
+    raise TypeError(f"{path}: a request cannot have the type {info}")
+
+
+def _as(kind: type[T], raw: Raw, path: str, reason: str) -> T:
+    try:
+        return json.decode(raw, type=kind)
+    except ValidationError:
+        raise Malformed(Fault(path, reason)) from None
+
+
+def _read_object(raw: Raw, info: inspect.StructType, path: str) -> Any:
+    """Report unknown and missing members in one error."""
+    members = _as(dict[str, Raw], raw, path, "must be an object")
+    if info.tag_field is not None:  # The caller has chosen the declaration by it.
+        members.pop(info.tag_field, None)
+    fields = {field.encode_name: field for field in info.fields}
+    unknown = [key for key in members if key not in fields] if info.forbid_unknown_fields else []
+    faults = [Fault(child_path(path, key), _unknown(key, fields)) for key in unknown[:_UNKNOWN_FIELDS_REPORTED_MAX]]
+    missing = [key for key, field in fields.items() if field.required and key not in members]
+    faults += [Fault(child_path(path, key), "is required") for key in missing]
+    if faults:
+        raise Malformed(*faults)
+    given = {key: field for key, field in fields.items() if key in members}
+    return info.cls(
+        **{field.name: _read(members[key], field.type, child_path(path, key)) for key, field in given.items()}
+    )
+
+
+def _unknown(key: str, known: dict[str, inspect.Field]) -> str:
+    """Return the reason for refusing `key`, with a suggestion if only its case is wrong."""
+    suggestion = next((name for name in known if name.casefold() == key.casefold()), None)
+    return f"is not a known field; did you mean {suggestion}?" if suggestion else "is not a known field"
+
+
+def _read_array(raw: Raw, info: inspect.CollectionType, path: str) -> list[Any]:
+    elements = _as(list[Raw], raw, path, "must be an array")
+    lowest, highest = info.min_length or 0, info.max_length
+    if highest is not None and not lowest <= len(elements) <= highest:
+        reason = f"must have {lowest} to {highest} elements"
+        raise Malformed(Fault(path, reason, {"minimum": lowest, "maximum": highest}))
+    return [_read(element, info.item_type, f"{path}[{index}]") for index, element in enumerate(elements)]
+
+
+def _read_string(raw: Raw, pattern: str | None, reason: str, path: str) -> str:
+    text = _as(str, raw, path, "must be a string")
+    if "\0" in text:
+        raise Malformed(Fault(path, "must not contain U+0000"))
+    if pattern is not None and re.match(pattern, text) is None:
+        raise Malformed(Fault(path, reason))
+    return text
+
+
+def _read_integer(written: bytes, path: str) -> int:
+    """Return a huge integer as ±10**30, which every range refuses. `int` would raise for thousands of digits."""
+    if written[0] not in _NUMBER_STARTS:
+        raise Malformed(Fault(path, "must be an integer"))
+    if _INTEGER.fullmatch(written) is None:
+        raise Malformed(Fault(path, "must be an integer, written without a decimal point or exponent"))
+    if len(written) <= _INTEGER_DIGITS_MAX + 1:  # One more character allows for a minus sign.
+        return int(written)
+    huge: int = 10**_INTEGER_DIGITS_MAX
+    return -huge if written.startswith(b"-") else huge

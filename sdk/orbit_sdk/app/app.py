@@ -26,13 +26,11 @@ from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorat
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import look_up_queue, with_queue_lookup
+from orbit_sdk.client.queue_names import with_queue_lookup
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import AlreadyExists, ConfigError, NotFound
 from orbit_sdk.models.queues import Queue
-from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
@@ -196,11 +194,9 @@ class App:
     ) -> Any:
         """Register a function as a task. Use as `@app.task`, or as `@app.task(…)` with options.
 
-        The options are those of a Django task: `retry`, `retry_on`, `timeout`, `expires_in`, `key`, `resource_key`,
-        `fairness_key`, `debounce`, `process`, `steps`, `on_settled`, `aliases`, `schedule` and `timezone`. `retry` is a
-        retry policy or the maximum number of attempts; a number declares the task safe to repeat. With `steps=True`,
-        the task can record steps (`ctx.step`) and is treated as safe to repeat unless you set `retry`.
-        `atomic` (in a Django project), `reconcile` and `reconcile_after` let Orbit determine the outcome after a crash.
+        The options are those of a Django task. `retry` is a retry policy or the maximum number of attempts; a number
+        declares the task safe to repeat. With `steps=True`, the task can record steps (`ctx.step`) and is treated as
+        safe to repeat unless you set `retry`. `atomic` needs a Django project.
 
         Raises ConfigError if an option is wrong, the name is already in use, or the signature is unsupported.
         """
@@ -233,35 +229,25 @@ class App:
     def get_result(self, result_id: str) -> TaskHandle[Any]:
         """Return the handle of one of this app's tasks, or of any flow, given the `id` of an earlier handle.
 
-        Raises NotFound if there is no such task, or if it is a task that this app does not define.
+        Raises NotFound if there is no such task, if this app does not define it, or if it is another tenant's.
 
         The lookup is not retried. For a flow, this handle returns tuples as lists, and enum members as their values.
         """
         if is_id(result_id):
-            handle, name, version = sending.find(self, result_id)
+            handle, name, version, tags = sending.find(self, result_id)
             tasks_by_version = {task.version: task for task in self.tasks.values() if name in task.names}
             if version in tasks_by_version:
                 # This makes `get` convert the result to the types in the task's return annotation.
                 handle._restore = tasks_by_version[version]._restored_result
             is_flow = name == FLOW_HANDLER  # a chain, group or chord
             # If the App has only another version of the task, the handle is still returned, but converts no result.
-            if tasks_by_version or is_flow:
+            if (tasks_by_version or is_flow) and sending.tenants.current_scope().can_see(tags):
                 return handle
         raise NotFound(code="NOT_FOUND", status=404, message=f"this app has no task with the id {result_id!r}")
 
     async def aget_result(self, result_id: str) -> TaskHandle[Any]:
         """The async form of `get_result`."""
         return await sending.in_thread(self, lambda: self.get_result(result_id))
-
-    def _submit(self, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
-        """Submit directly, and retry while the outcome is unknown. `key` is the idempotency key.
-
-        `sending.py` calls this for an App without the outbox.
-        """
-        key = new_direct_key() if key is None else key
-        client, seconds = self.client, self.config.submit_seconds
-        look_up_queue(client, task.queue, seconds=seconds)  # Caches the queue's ID, which the submission needs.
-        return TaskHandle(self, client.submit_task_until_known(key, task, deadline=seconds), key)
 
     @property
     def queue_names(self) -> list[str]:

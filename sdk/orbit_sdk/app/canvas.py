@@ -20,18 +20,24 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from orbit_sdk.app import sending
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import check_before_sending, in_thread, send
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.encoding.values import marked, unmarked
-from orbit_sdk.encoding.wire import without_none
+from orbit_sdk.encoding.wire import check_key, without_none
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import PAYLOAD_BYTES_MAX, STEPS_MAX
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.shared.call_digests import OPTIONS
+from orbit_sdk.tasks.calls import CallBuilder, Outgoing
+from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
+from orbit_sdk.tasks.parameters import NO_PARAMETERS
+from orbit_sdk.tasks.repeated_calls import Definition
+from orbit_sdk.tasks.tags import Tags
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, FlowTooLarge, is_larger, shortened
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
@@ -63,9 +69,9 @@ class Signature:
         """Return this call as JSON, for the payload of its flow. With `inherits_key`, it names no fairness key."""
         task = self.task
         # This submission is never sent. It only turns the options, some of which are functions, into values.
-        submission = self._options(inherits_key).apply(
-            SubmitTask(task.queue, task.name, None), self.args, self.kwargs, task._parameters
-        )
+        base, scope = SubmitTask(task.queue, task.name, None), sending.tenants.current_scope()
+        builder = CallBuilder(base, self._options(inherits_key), task._parameters, scope)
+        members = builder.template(self.args, self.kwargs).members()
         part = {
             "handler": task.name,
             "handler_version": task.version,
@@ -77,34 +83,30 @@ class Signature:
             "kwargs": marked({name: stored(value, name) for name, value in self.kwargs.items()}),
             "immutable": self.immutable or None,  # Members that are None are left out.
             "priority": priority_of(task),
-            "retry": None if task.retry is None else task.retry.as_json(),
-            "attempt_timeout_ms": submission.attempt_timeout_ms,
-            "expires_in_ms": submission.expires_in_ms,
-            "resource_key": submission.resource_key,
-            "fairness_key": submission.fairness_key,
+            **{name: members.get(name) for name in MEMBER_BY_OPTION.values()},
         }
         return without_none(part)
 
     def _options(self, inherits_key: bool) -> TaskOptions:
         """Return the task's options as they apply to a part of a flow.
 
-        A part is neither debounced nor unique, because its flow needs the result of its own child.
+        A part is neither debounced nor unique, because its flow needs the result of its own child. It inherits
+        `sensitive` from its flow.
         """
-        options = self.task.options
-        return replace(options, debounce=None, unique=None, fairness_key=None if inherits_key else options.fairness_key)
+        left_out = ["debounce", "unique", "sensitive", *(["fairness_key"] if inherits_key else [])]
+        return self.task.options.without(left_out)
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
         """Raise TypeError unless the task accepts its arguments. `follows` means that a part comes before this one."""
         gets_previous_result = follows and not self.immutable
-        if gets_previous_result and callable(self.task.options.resource_key):
+        key_functions = self._options(inherits_key).key_functions
+        if gets_previous_result and key_functions:
+            name, _function = key_functions[0]
+            is_fairness = name == "fairness_key"
+            advice = "pass fairness_key to the flow's apply_async()" if is_fairness else f"a string as {name}"
             raise ConfigError(
-                f"{self.task.name}: a resource_key function needs all arguments when the flow is submitted, "
-                "but this task receives the previous result. Use si(), or a string as resource_key"
-            )
-        if gets_previous_result and not inherits_key and callable(self.task.options.fairness_key):
-            raise ConfigError(
-                f"{self.task.name}: a fairness_key function needs all arguments when the flow is submitted, "
-                "but this task receives the previous result. Use si(), or pass fairness_key to the flow's apply_async()"
+                f"{self.task.name}: a {name} function needs all arguments when the flow is submitted, "
+                f"but this task receives the previous result. Use si(), or {advice}"
             )
         # None is a dummy value for the previous result, which is not known yet.
         previous_result = [None] if gets_previous_result else []
@@ -189,10 +191,11 @@ class Flow:
         expires_in: float | timedelta | None = None,
         fairness_key: str | None = None,
         debounce: Debounce | None = None,
+        tags: Tags | None = None,
     ) -> TaskHandle[Any]:
         """Submit the flow, with the same options as a task.
 
-        `priority`, `expires_in` and `fairness_key` apply to every part. `debounce` applies to the flow as a whole.
+        `priority`, `expires_in`, `fairness_key` and `tags` apply to every part, and `debounce` to the flow as a whole.
 
         Raises TypeError if a part does not accept its arguments, and InvalidRequest if the flow is too large.
         Other errors are as for `AppTask.apply_async`.
@@ -207,32 +210,41 @@ class Flow:
 
         self._look_up_queues()
         flow_json = self.part(priority_of, inherits_key=inherits_key)
-        task = SubmitTask(
+        payload = _payload(flow_json)
+        base = SubmitTask(
             first.queue,
             FLOW_HANDLER,
-            _payload(flow_json),
+            None,
             FLOW_VERSION,
             priority=self._own_priority(priority_of),
             retry=RetryPolicy.safe(),
             fairness_key=_common_fairness_key(flow_json),
             sensitive=any(part_task.options.sensitive for part_task in self.tasks),
         )
-        options = {"expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce}
-        flow_options = TaskOptions.of_call(options)
-        task = with_start_time(task, delay, run_after)
-        task = flow_options.apply(task, (), {})  # A flow has no arguments for an option's function to read.
+        if key is not None:
+            check_key(key)  # Callers catch InvalidRequest for this, as with the client.
+        options = TaskOptions.of_call(
+            {"key": key, "expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce, "tags": tags}
+        )
+        builder = CallBuilder(
+            with_start_time(base, delay, run_after), options, NO_PARAMETERS, sending.tenants.current_scope()
+        )
+        template = builder.template((), {})  # A flow has no arguments for an option's function to read.
+        call = Outgoing(*builder.key((), {}, payload, for_outbox=first.app.config.outbox), template, payload)
 
-        def legacy_form() -> SubmitTask:
-            """Build what earlier releases sent for this flow. `send` tries it after an idempotency conflict.
+        def legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
+            """Build what earlier releases sent for this flow.
 
             Those releases did not mark Decimals, and gave each part only the priority that its task declares.
             """
             flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
-            return replace(task, payload=shortened({"flow": flow}), priority=priority)
+            return [replace(task, payload=shortened({"flow": flow}), priority=priority)]
 
+        # A flow has no definition that a deploy could change, so each of its options counts as the caller's.
+        definition = Definition(overridden=OPTIONS, other_forms=legacy_forms)
         # If the flow is sensitive, its arguments are masked in the reports about an exception from this block.
-        with masking_errors(flow_json, when=task.sensitive):
-            handle = send(first.app, key, task, legacy_form=legacy_form)
+        with masking_errors(flow_json, when=base.sensitive):
+            handle = send(first.app, call, definition)
         handle._restore = self._restored_result  # `handle.get()` converts the result with this.
         return handle
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 from orbit_sdk.client.async_polling import poll_task
@@ -182,8 +182,9 @@ class FoundHandle(TaskHandle[Any]):
 
 
 class Found(NamedTuple):
-    """A task that was looked up by its ID, with its name and version."""
+    """A task that was looked up by its ID, with its name, version and tags."""
 
     handle: TaskHandle[Any]
     name: str
     version: str
+    tags: Sequence[str]

@@ -9,14 +9,17 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from orbit_sdk.app import sending
 from orbit_sdk.app.sending import check_before_sending, send_schedule_change
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.calls import NO_TENANTS, Scope
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.schedule_refresh import DeclaredTask
@@ -40,7 +43,8 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
         when, aliases = task.options.schedule, _plan_names(task)
         with task_name_in_errors(task.name):
             if isinstance(when, str | timedelta):
-                plans.append(TaskPlan(name, when, task.options.timezone or timezone, task.request(), aliases))
+                run = task._request(task._builder(NO_TENANTS), (), {})
+                plans.append(TaskPlan(name, when, task.options.timezone or timezone, run, aliases))
             plans += [plan_of(task, schedule, [name, *aliases], timezone) for schedule in task.options.named_schedules]
     return plans
 
@@ -54,8 +58,9 @@ def declared_tasks(app: App) -> list[DeclaredTask]:
 
 
 def _run_of(task: AppTask[Any, Any], stored: Mapping[str, Any]) -> SubmitTask:
-    """Build the submission for the arguments of a plan's stored task."""
-    return task.request(*task._arguments_in(stored["payload"]))
+    """Build the submission for the arguments and the tenant of a plan's stored task."""
+    tags = stored.get("tags", ())
+    return task._request(task._builder(sending.tenants.scope_of_child(tags)), *task._arguments_in(stored["payload"]))
 
 
 def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:
@@ -63,16 +68,22 @@ def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | Non
     # In a Django project, the default time zone is the project's. Django is optional, so it is not imported here.
     timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
     with task_name_in_errors(task.name):
-        plan = None if schedule is None else plan_of(task, schedule, task.names, timezone or "UTC")
+        scope = sending.tenants.current_scope()
+        name, plan = scope.name(name), None
+        if schedule is not None:
+            plan = plan_of(task, replace(schedule, name=name), task.names, timezone or "UTC", scope)
         change = schedule_change(task.name, task.options, name, plan)
     if plan is not None:
         check_before_sending(task.app, plan.task)
     send_schedule_change(task.app, name, change)
 
 
-def plan_of(task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[str], timezone: str) -> TaskPlan:
+def plan_of(
+    task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[str], timezone: str, scope: Scope = NO_TENANTS
+) -> TaskPlan:
     """Build the plan of a named schedule. `task_names` has the current name first, and `timezone` is the default."""
-    return named_plan(schedule, task.request(schedule.args, schedule.kwargs), task.options, task_names, timezone)
+    run = task._request(task._builder(scope), schedule.args, schedule.kwargs or {})
+    return named_plan(schedule, run, task.options, task_names, timezone)
 
 
 def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:

@@ -1,12 +1,4 @@
-"""Sends a task or a flow of an App, and finds it again: directly, or through the outbox of a Django project.
-
-A *flow* is a chain, group or chord, and a `key` is an idempotency key. Repeating a call with its key must return the
-earlier task. But the same call may no longer produce the same submission, and the key then causes a conflict:
-
-- A deploy may have renamed the task or changed its options. A `Definition` has the former names, and tells which
-  options the call has set itself. Differences in the other options are ignored.
-- An earlier release of the SDK may have encoded the call differently. `legacy_form` builds that encoding.
-"""
+"""Sends a task or a flow of an App, and finds it again: directly, or through the outbox of a Django project."""
 
 from __future__ import annotations
 
@@ -18,15 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
+from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import workflow_calls
-from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.models.tasks import Accepted, SubmitTask
-from orbit_sdk.shared.generated_keys import new_direct_key
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.batches import submit_many
+from orbit_sdk.tasks.calls import Outgoing, Tenants, submit_call, submit_calls
 from orbit_sdk.tasks.named_schedules import ScheduleChange
-from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
+from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -35,18 +25,14 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-Submission = tuple[str | None, SubmitTask]  # with its idempotency key, if the caller chose one
-LegacyForm = Callable[[SubmitTask], SubmitTask]  # converts a submission to what earlier releases sent for the call
 
 
 class OutboxWriter(Protocol):
     """Writes tasks to an outbox and returns their handles. The Django integration's `OutboxHandle` implements it."""
 
-    def write(self, app: App, key: str | None, task: SubmitTask, definition: Definition | None) -> TaskHandle[Any]: ...
+    def write(self, app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]: ...
 
-    def write_many(
-        self, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm, definition: Definition
-    ) -> list[TaskHandle[Any]]: ...
+    def write_many(self, app: App, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]: ...
 
     def find(self, app: App, result_id: str) -> Found: ...
 
@@ -61,11 +47,11 @@ class Outbox(NamedTuple):
     """What an App needs from a Django project's outbox."""
 
     writer: OutboxWriter
-    conflict: type[OrbitError]  # what `writer` raises for a key that was used with other content
     find_policy: Callable[[], Policy | None]  # returns the namespace's policy (STRICT or AGED), if it is known
 
 
 _outbox: Outbox | None = None
+tenants = Tenants()
 
 
 def register_outbox(outbox: Outbox) -> None:
@@ -74,69 +60,29 @@ def register_outbox(outbox: Outbox) -> None:
     _outbox = outbox
 
 
-def send(
-    app: App,
-    key: str | None,
-    task: SubmitTask,
-    *,
-    legacy_form: Callable[[], SubmitTask],
-    definition: Definition | None = None,
-) -> TaskHandle[Any]:
-    """Submit `task`, directly or through the outbox, and return its handle.
+def register_tenants(of_project: Tenants) -> None:
+    """Give the tasks of every App the tenants of a Django project."""
+    global tenants
+    tenants = of_project
 
-    `legacy_form` builds what earlier releases sent for the same call. It is tried if `key` already has other content,
-    because such a release may have used the key.
-    """
-    key = key or workflow_calls.next_key(task.handler, task.payload)
-    submit: Callable[[SubmitTask], TaskHandle[Any]]
-    conflict: type[OrbitError]
+
+def send(app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
+    """Submit the call, directly or through the outbox, and return its handle."""
     if app.config.outbox:
-        check_before_sending(app, task)
-        outbox = _registered_outbox()
-        submit = partial(outbox.writer.write, app, key, definition=definition)
-        conflict = outbox.conflict
-    else:
-        submit = partial(_submit, app, key, definition)
-        conflict = IdempotencyConflict
-    try:
-        return submit(task)
-    except conflict:
-        # The key is in use, so this creates nothing: it finds the existing task, or raises the conflict again.
-        return submit(legacy_form())
+        check_before_sending(app, call.template)
+        return _registered_outbox().writer.write(app, call, definition)
+    return TaskHandle(app, submit_call(app.client, call, definition, seconds=app.config.submit_seconds), call.key)
 
 
-def _submit(app: App, key: str | None, definition: Definition | None, task: SubmitTask) -> TaskHandle[Any]:
-    """Submit directly. After a conflict, return the earlier task if only the task's definition has changed since."""
-    try:
-        return app._submit(key, task)
-    except IdempotencyConflict:
-        if key is None or definition is None:
-            raise
-        earlier = find_earlier_call(app.client, key, task, definition, deadline=app.config.submit_seconds)
-        if earlier is None:
-            raise
-        return TaskHandle(app, earlier, key)
-
-
-def send_many(
-    app: App, submissions: Sequence[Submission], *, legacy_form: LegacyForm, definition: Definition
-) -> list[TaskHandle[Any]]:
-    """Like `send` for each submission, with few statements or requests."""
-    submissions = [(key or workflow_calls.next_key(task.handler, task.payload), task) for key, task in submissions]
+def send_many(app: App, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
+    """Like `send` for each call, with few statements or requests."""
     if app.config.outbox:
         # Checking the first is enough. The others differ only in their arguments and keys, which are checked already.
-        for _, task in submissions[:1]:
-            check_before_sending(app, task)
-        return _registered_outbox().writer.write_many(app, submissions, legacy_form, definition)
-
-    def submit_one(item: BatchItem) -> Accepted:
-        handle = send(app, item.key, item.task, legacy_form=partial(legacy_form, item.task), definition=definition)
-        return handle.accepted
-
-    items = [BatchItem(key or new_direct_key(), task) for key, task in submissions]
-    # This sends batches, and calls `submit_one` for each item that its batch did not accept.
-    receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
-    return [TaskHandle(app, accepted, item.key) for item, accepted in zip(items, receipts, strict=True)]
+        for call in calls[:1]:
+            check_before_sending(app, call.template)
+        return _registered_outbox().writer.write_many(app, calls, definition)
+    receipts = submit_calls(app.client, calls, definition, seconds=app.config.submit_seconds)
+    return [TaskHandle(app, accepted, call.key) for call, accepted in zip(calls, receipts, strict=True)]
 
 
 def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:
@@ -177,7 +123,7 @@ def find(app: App, result_id: str) -> Found:
     if app.config.outbox:
         return _registered_outbox().writer.find(app, result_id)
     task = app.client.get_task(result_id)
-    return Found(FoundHandle(app, task.task_id), task.handler, task.handler_version)
+    return Found(FoundHandle(app, task.task_id), task.handler, task.handler_version, task.tags)
 
 
 def project_client(app: App) -> OrbitClient | None:

@@ -14,29 +14,30 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import cached_property, partial
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack
 
+from orbit_sdk.app import sending
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.schedules import change_schedule
-from orbit_sdk.app.sending import Submission, in_thread, send, send_many
+from orbit_sdk.app.sending import in_thread, send, send_many
 from orbit_sdk.app.start_times import with_start_time
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.signatures import signature_of
-from orbit_sdk.encoding.typed_marks import wrapped_arguments
-from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
+from orbit_sdk.encoding.values import marked, unmarked
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.call_types import CallTypes
+from orbit_sdk.tasks.calls import CallBuilder, Outgoing, Scope
 from orbit_sdk.tasks.database_waits import arun_or_wait, may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions, cleared_by
@@ -113,7 +114,8 @@ class AppTask(Schedulable, Generic[P, R]):
             self.options = TaskOptions.of(
                 options, other_names=("queue", "priority", "version", "name", "takes_context")
             )
-            _refuse_django_options(self.options)
+            if self.options.on_failure is not None:
+                raise ConfigError("on_failure is only for Django tasks")
             self.options.check_for(function, takes_context=self._takes_context)
             for schedule in self.options.named_schedules:
                 self._check_schedule(schedule)
@@ -173,8 +175,8 @@ class AppTask(Schedulable, Generic[P, R]):
 
         `delay` (seconds or a timedelta) or `run_after` (a datetime with a time zone) postpones the start.
 
-        `retry`, `timeout`, `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`
-        replace the task's own options for this call. `debounce=None` turns debouncing off.
+        Options such as `retry` and `timeout` replace the task's own for this call, and `tags` adds to the task's tags.
+        `debounce=None` turns debouncing off.
 
         `key` is the idempotency key: submitting the same key and content again returns the same task. A submission with
         an unknown outcome is retried for up to `Config.submit_seconds`.
@@ -187,17 +189,12 @@ class AppTask(Schedulable, Generic[P, R]):
             given_key = options.get("key")
             if given_key is not None and not callable(given_key):
                 check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
-            task = self.request(
-                args, kwargs, priority=priority, delay=delay, run_after=run_after, queue=queue, **options
-            )
-            key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
-            # After a key conflict, `send` looks for the same call from before a deploy or an upgrade. It must then know
-            # which options this call has chosen, because a deploy may have changed only the others.
-            call_options = {"priority": priority, "queue": queue, **options}
-            overridden = [name for name, value in call_options.items() if value is not None]
-            turned_off = cleared_by(options)  # such as `debounce=None`
-            definition = Definition(self.options.aliases or (), [*overridden, *turned_off])
-            handle = send(self.app, key, task, definition=definition, legacy_form=partial(_legacy_form, task))
+            builder = self._builder(priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
+            call = self._outgoing(builder, args, kwargs or {})
+            # Under a repeated key, only the options that this call has not chosen may differ.
+            chosen = {"priority": priority, "queue": queue, **options}
+            overridden = [*(name for name, value in chosen.items() if value is not None), *cleared_by(options)]
+            handle = send(self.app, call, Definition(self.options.aliases or (), overridden, _legacy_forms))
         handle._restore = self._restored_result  # `handle.get()` converts the result with this.
         return handle
 
@@ -213,19 +210,9 @@ class AppTask(Schedulable, Generic[P, R]):
         Every call is checked before any is sent, and an error names the call. With the outbox, all calls are written
         or none.
         """
-
-        def submission(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Submission:
-            request = self.request(args, kwargs)
-            return self.options.key_for(args, kwargs, self._parameters), request
-
         with masking_errors(calls, when=bool(self.options.sensitive)):
-            submissions = for_each_call(calls, submission)
-            handles = send_many(
-                self.app,
-                submissions,
-                definition=Definition(self.options.aliases or ()),
-                legacy_form=_legacy_form,
-            )
+            outgoing = for_each_call(calls, partial(self._outgoing, self._builder()))
+            handles = send_many(self.app, outgoing, Definition(self.options.aliases or (), (), _legacy_forms))
         for handle in handles:
             handle._restore = self._restored_result
         return handles
@@ -264,30 +251,48 @@ class AppTask(Schedulable, Generic[P, R]):
         It uses the task's queue, priority and options, except `key`, which is not part of a request. Raises the same
         validation errors as `apply_async`.
         """
-        config, queue = self.app.config, queue or self.queue
-        payload = self.payload(args, kwargs)
-        config.checked_priority(priority, "priority")
-        submission = SubmitTask(
-            queue=queue,
-            handler=self.name,
-            handler_version=self.version,
-            payload=payload,
-            priority=self._default_priority(queue) if priority is None else priority,
-        )
-        submission = with_start_time(submission, delay, run_after)
-        return self._options_for_call(options).apply(submission, args, kwargs or {}, self._parameters)
+        builder = self._builder(priority=priority, delay=delay, run_after=run_after, queue=queue, **options)
+        return self._request(builder, args, kwargs or {})
 
-    def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
-        """Return the task's options, with those that the call sets replaced, and those that it turns off removed."""
-        call_options = TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue"))
-        return call_options.over(self.options).without(cleared_by(given))
+    def _request(self, builder: CallBuilder, args: Sequence[Any], kwargs: Mapping[str, Any]) -> SubmitTask:
+        payload = self.payload(args, kwargs)
+        return replace(builder.template(args, kwargs), payload=payload)
+
+    def _outgoing(self, builder: CallBuilder, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outgoing:
+        payload = self.payload(args, kwargs)
+        template = builder.template(args, kwargs)
+        key, is_new = builder.key(args, kwargs, payload, for_outbox=self.app.config.outbox)
+        return Outgoing(key, is_new, template, payload)
+
+    def _builder(
+        self,
+        scope: Scope | None = None,
+        /,
+        *,
+        priority: int | None = None,
+        delay: float | timedelta | None = None,
+        run_after: datetime | None = None,
+        queue: str | None = None,
+        **given: Unpack[CallOptions],
+    ) -> CallBuilder:
+        """Return the builder of calls with these options, by default for the active tenant."""
+        queue = queue or self.queue
+        if self.app.config.checked_priority(priority, "priority") is None:
+            priority = self._default_priority(queue)
+        base = with_start_time(SubmitTask(queue, self.name, None, self.version, priority=priority), delay, run_after)
+        options = self.options
+        if given:
+            of_call = TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue"))
+            options = of_call.without(["tags"]).over(options).without(cleared_by(given)).with_tags(of_call.tags)
+        return CallBuilder(base, options, self._parameters, scope or sending.tenants.current_scope())
+
+    def _within_tenant(self, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
+        """Return the submission of this task as a child, with the keys and tags of its parent's tenant."""
+        return sending.tenants.scope_of_child(parent_tags).submission(child)
 
     def _default_priority(self, queue: str) -> int | None:
         """The priority of a call that sets none: the task's, or else the queue's, or else the App's."""
-        config = self.app.config
-        queue_priority = config.queues[queue].default_priority if queue in config.queues else None
-        candidates = (self.priority, queue_priority, config.default_priority)
-        return next((priority for priority in candidates if priority is not None), None)
+        return self.app.config.resolve_priority(call=None, task=self.priority, queue=queue)
 
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the payload for these arguments. Raises TypeError if the function does not accept them."""
@@ -331,7 +336,7 @@ class AppTask(Schedulable, Generic[P, R]):
             options=self.options,
             load=load,
             reconcile=self._reconciler(),
-            middleware=partial(self._attempt, middleware=middleware) if middleware else None,
+            middleware=partial(self._attempt_in_thread, middleware=middleware) if middleware else _with_tenant,
         )
 
     def load_reconcile(self) -> Callable[..., object] | None:
@@ -346,7 +351,9 @@ class AppTask(Schedulable, Generic[P, R]):
         if (reconcile := self.load_reconcile()) is None:
             return None
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
-        return execution.reconciler(reconcile, partial(self._attempt, middleware=middleware), self._stored_result)
+        return execution.reconciler(
+            reconcile, partial(self._attempt_in_thread, middleware=middleware), self._stored_result
+        )
 
     def handler(self) -> Callable[[Context, Any], Any]:
         """The function wrapped as a worker handler. Raises ConfigError.
@@ -356,11 +363,12 @@ class AppTask(Schedulable, Generic[P, R]):
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
 
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
-            with self._attempt(ctx, payload, middleware) as call:
-                return self._stored_result(await call())
+            async with sending.tenants.activated_in_coroutine(ctx):
+                with self._attempt(ctx, payload, middleware) as call:
+                    return self._stored_result(await call())
 
         def run(ctx: Context, payload: Any) -> Any:
-            with self._attempt(ctx, payload, middleware) as call:
+            with self._attempt_in_thread(ctx, payload, middleware) as call:
                 return self._stored_result(call())
 
         async def run_coroutine_or_wait(ctx: Context, payload: Any) -> Any:
@@ -370,7 +378,8 @@ class AppTask(Schedulable, Generic[P, R]):
 
             def run_atomically(ctx: Context, payload: Any) -> Any:
                 may_repeat = partial(may_repeat_atomic, ctx, self.options)  # asked if an outage interrupts the task
-                return run_atomic_task(ctx, database, partial(run, ctx, payload), may_repeat=may_repeat)
+                with _with_tenant(ctx):  # Its `on_commit` callbacks need the tenant too.
+                    return run_atomic_task(ctx, database, partial(run, ctx, payload), may_repeat=may_repeat)
 
             return run_atomically
         if inspect.iscoroutinefunction(self.function):
@@ -391,7 +400,7 @@ class AppTask(Schedulable, Generic[P, R]):
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
         # First convert the arguments that `typed` lists, such as UUIDs, to their annotated types. Then restore the
         # tuples and enum members, which were sent as plain lists and values.
-        args, kwargs = self._types.arguments(*wrapped_arguments(payload["args"], payload["kwargs"], typed))
+        args, kwargs = self._types.arguments(payload["args"], payload["kwargs"], typed)
         return self._restored_arguments(args, kwargs)
 
     @contextmanager
@@ -403,10 +412,11 @@ class AppTask(Schedulable, Generic[P, R]):
             context: list[Any] = [ctx] if self._takes_context else []
             yield partial(self.function, *context, *ctx.args, **ctx.kwargs)
 
-    @cached_property
-    def _annotations(self) -> dict[str, Any]:
-        """The function's annotations, resolved on first use because they may name classes that are defined later."""
-        return annotations_of(self.function)
+    @contextmanager
+    def _attempt_in_thread(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
+        """Like `_attempt`, with the task's tenant."""
+        with _with_tenant(ctx), self._attempt(ctx, payload, middleware) as call:
+            yield call
 
     def _stored_result(self, result: Any) -> Any:
         """Convert the function's result to the JSON that Orbit stores."""
@@ -414,32 +424,20 @@ class AppTask(Schedulable, Generic[P, R]):
 
     def _restored_result(self, result: Any) -> Any:
         """Convert a stored result back to the type in the function's return annotation."""
-        return restored(self._types.result(result), self._annotations["return"])
+        return self._types.with_tuples_and_enums(self._types.result(result), "return")
 
     def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Restore the tuples and enum members that were sent as JSON."""
-
-        def restore(value: Any, parameter_name: str, _place: str) -> Any:
-            return restored(value, self._annotations.get(parameter_name))
-
-        return self._types.each(restore, args, kwargs)
+        return self._types.each(self._types.with_tuples_and_enums, args, kwargs)
 
 
-def _legacy_form(task: SubmitTask) -> SubmitTask:
+def _with_tenant(ctx: Context, payload: object = None) -> AbstractContextManager[None]:
+    return sending.tenants.activated(ctx.tags, ctx)
+
+
+def _legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     """Return the submission as earlier releases sent it, which was without marks on its Decimals."""
-    return replace(task, payload=unmarked(task.payload))
-
-
-def _refuse_django_options(options: TaskOptions) -> None:
-    """Raise ConfigError for an option that `TaskOptions` accepts, but that App tasks do not support."""
-    if options.on_failure is not None:
-        raise ConfigError("on_failure is only for Django tasks")
-    if options.tags is not None:
-        raise ConfigError("tags is only for Django tasks and Celery tasks")
-    if options.sequence_key or options.sequence_on_failure:
-        raise ConfigError("sequence_key and sequence_on_failure are only for Django tasks and SubmitTask")
-    if options.step_retry is not None:
-        raise ConfigError("step_retry is only for Django tasks: use ctx.using(retry=...).step(...)")
+    return [replace(task, payload=unmarked(task.payload))]
 
 
 def _load_handler(module: str, name: str, version: str) -> Callable[[Context, Any], Any]:

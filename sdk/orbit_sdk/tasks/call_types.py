@@ -17,7 +17,7 @@ from typing import Any
 
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.typed_json import TypeMismatch
-from orbit_sdk.encoding.typed_marks import Arguments, is_wrapped, payload_of, unwrapped
+from orbit_sdk.encoding.typed_marks import Arguments, is_wrapped, payload_of, unwrapped, wrapped_arguments
 from orbit_sdk.encoding.typed_reading import STANDARD_NAMES, from_json
 from orbit_sdk.encoding.typed_writing import require_round_trip, stored
 from orbit_sdk.encoding.values import annotations_of, restored
@@ -51,16 +51,22 @@ class CallTypes:
 
         return payload_of(*self.each(store, args, kwargs))
 
-    def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Restore the wrapped arguments for an attempt. Raises Fail."""
+    def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object] = ()) -> Arguments:
+        """Restore the arguments that are wrapped, or that a payload's `typed` lists, for an attempt. Raises Fail."""
         try:
-            return self.each(self._restored, args, kwargs)
+            return self.each(self._restored, *wrapped_arguments(args, kwargs, typed))
         except TypeMismatch as error:
             raise Fail("INVALID_PAYLOAD", f"an argument does not fit its annotation: {error}") from None
 
-    def readable_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Restore the wrapped arguments, but leave an argument as JSON if it does not fit its annotation."""
-        return self.each(self._readable, args, kwargs)
+    def readable_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object] = ()
+    ) -> Arguments:
+        """Like `arguments`, but leave an argument as JSON if it does not fit its annotation."""
+        return self.each(self._readable, *wrapped_arguments(args, kwargs, typed))
+
+    def with_tuples_and_enums(self, value: Any, name: str, _place: str = "") -> Any:
+        """Restore the tuples and enum members that were stored as plain lists and values, as App tasks do."""
+        return restored(value, self._annotations.get(name))
 
     def with_choices(self, value: Any, name: str) -> Any:
         """Restore enum members that are also strings or integers, such as Django's choices.
@@ -69,8 +75,7 @@ class CallTypes:
         """
         if name not in self._names_with_enums:
             return value
-        fully_restored = restored(value, self._annotations[name])
-        return _take_enum_members(value, fully_restored)
+        return _take_enum_members(value, self.with_tuples_and_enums(value, name))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
         """Return the result in the form in which it is sent. Raises Fail, not retryable, if it cannot be sent."""

@@ -22,7 +22,7 @@ from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.schedule_refresh import MEMBER_BY_OPTION
+from orbit_sdk.tasks.schedule_refresh import SCHEDULE_MEMBERS
 from orbit_sdk.tasks.schedules import TaskPlan
 from orbit_sdk.tasks.submission_rules import check_submission
 
@@ -130,7 +130,7 @@ def schedule_change(
     # The plans under the task's former names are deleted in both cases, because they would keep firing.
     if plan is None:
         return ScheduleChange(current, deleted=[current, *former], times={}, task=None)
-    own_options = [member for option, member in MEMBER_BY_OPTION.items() if option in overridden]
+    own_options = [member for option, member in SCHEDULE_MEMBERS.items() if option in overridden]
     return ScheduleChange(current, deleted=former, times=plan.times, task=plan.run, own_options=own_options)
 
 

@@ -2,7 +2,7 @@
 
 A task's decorator and each of its calls make a `TaskOptions`, and `_CHECKS` validates every value on its own.
 `check_for` then checks the combination when the task is defined, `over` merges a call's options with the task's, and
-`apply` writes the result into the request.
+`apply` writes the result into the request. Other modules learn what the options are from the tables at the end.
 """
 
 import inspect
@@ -31,7 +31,7 @@ from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of,
 from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_time_zone
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature  # leaves out the context parameter
-from orbit_sdk.tasks.tags import TagSources, checked_sources, tags_of
+from orbit_sdk.tasks.tags import Tags, TagSources, checked_sources, tags_of
 from orbit_sdk.worker.handling.atomic import checked_database
 from orbit_sdk.worker.workflows.reconciling import AFTER_MS_MAX
 
@@ -62,11 +62,7 @@ class CallOptions(TypedDict, total=False):
     debounce: Debounce | None
     unique: bool | Key | None
     sensitive: bool | None
-
-
-class SequenceOptions(TypedDict, total=False):
-    """The options that put the calls of a Django task in order."""
-
+    tags: Tags | None
     sequence_key: Key | None
     sequence_on_failure: SequenceOnFailure | None
 
@@ -77,10 +73,12 @@ class DefinitionOptions(CallOptions, total=False):
     retry_on: type[BaseException] | Collection[type[BaseException]] | None
     process: bool | None
     steps: bool | None
+    step_retry: RetryPolicy | int | None
     atomic: bool | str | None
     reconcile: Callable[..., object] | str | None
     reconcile_after: Duration | None
     on_settled: NamedTask | str | None
+    on_failure: NamedTask | str | None
     aliases: list[str] | tuple[str, ...] | None
     schedule: str | timedelta | Schedule | Sequence[Schedule] | None
     timezone: str | ZoneInfo | None
@@ -92,7 +90,7 @@ class TaskOptions:
     """The options of a task or of one call. None means that an option is not set.
 
     Values are given as a user writes them, such as `timeout=30`, and stored in the form below. Raises ConfigError.
-    `DefinitionOptions` has the accepted forms. Django's task decorator declares further options, such as `on_failure`.
+    `DefinitionOptions` has the accepted forms.
     """
 
     retry: RetryPolicy | None = None
@@ -136,13 +134,9 @@ class TaskOptions:
 
     @classmethod
     def of_call(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Build the options of one call. It accepts CALL_NAMES, and the options that are in `other_names`.
-
-        A call could also carry tags and a sequence, but only Django tasks support that, and pass those names in
-        `other_names`. For other callers they are unknown options. The remaining options belong to the definition.
-        """
+        """Like `of`, for one call, which can set only the options in CALL_NAMES."""
         for name in given:
-            if name in NAMES and name not in (*CALL_NAMES, *SEQUENCE_NAMES, "tags"):
+            if name in NAMES and name not in CALL_NAMES:
                 raise ConfigError(
                     f"{name} cannot be set for one call, because workers read it from the task's definition"
                 )
@@ -155,12 +149,23 @@ class TaskOptions:
 
     def over(self, lower: "TaskOptions") -> "TaskOptions":
         """These options, with the values of `lower` for those that are not set."""
-        return replace(lower, **self.given())
+        return lower._with(self.given())
 
     def without(self, names: Collection[str]) -> "TaskOptions":
         """Return these options with the named ones unset."""
-        unset: dict[str, Any] = dict.fromkeys(names)
-        return replace(self, **unset) if unset else self
+        return self._with(dict.fromkeys(names))
+
+    def with_tags(self, added: TagSources | None) -> "TaskOptions":
+        """Return these options with more tags. A call adds its tags to those of its task. Raises ConfigError."""
+        return self._with({"tags": checked_sources((*(self.tags or ()), *added), "tags")}) if added else self
+
+    def _with(self, checked_values: Mapping[str, Any]) -> "TaskOptions":
+        """Like `replace`, which would check every option again, several times for each call."""
+        if not checked_values:
+            return self
+        changed = object.__new__(TaskOptions)
+        vars(changed).update(vars(self), **checked_values)
+        return changed
 
     @property
     def retry_policy(self) -> RetryPolicy | None:
@@ -279,24 +284,21 @@ class TaskOptions:
         if self.expires_in is not None:
             self._check_expiry(self._start_delay(submission))
         call = self._call(args, kwargs, parameters)
-        # `call.key` returns an option's string, or calls its function with the task's arguments. A member that is None
-        # is left as it is in `submission`.
-        members: dict[str, Any] = {
+        values = {name: value for name, value in self.given().items() if name in MEMBER_BY_OPTION}
+        values |= {name: call.key(values[name], name) for name in KEY_OPTIONS if name in values}
+        values |= {
             "retry": self.retry_policy,
-            "attempt_timeout_ms": _milliseconds(self.timeout),
-            "expires_in_ms": _milliseconds(self.expires_in),
-            "resource_key": call.key(self.resource_key, "resource_key"),
-            "fairness_key": call.key(self.fairness_key, "fairness_key"),
             "debounce": self._debounce_for(call),
-            "unique_key": self._unique_key_for(call),
+            "unique": self._unique_key_for(call),
             "sensitive": self.sensitive or None,
             "tags": self.tags_for(args, kwargs, parameters) or None,
-            "sequence_key": call.key(self.sequence_key, "sequence_key"),
-            # A task can declare `sequence_on_failure`, and let each call choose `task.using(sequence_key=…)`. A call
-            # that chooses none is in no sequence, so it must not send the option.
-            "sequence_on_failure": None if self.sequence_key is None else self.sequence_on_failure,
         }
-        return replace(submission, **{name: value for name, value in members.items() if value is not None})
+        if self.sequence_key is None:
+            # A task can declare `sequence_on_failure`, and let each call choose its sequence, or none.
+            values.pop("sequence_on_failure", None)
+        # A member whose option is None is left as it is in `submission`.
+        members = {MEMBER_BY_OPTION[name]: _as_member(value) for name, value in values.items() if value is not None}
+        return replace(submission, **members) if members else submission
 
     def key_for(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters = NO_PARAMETERS
@@ -339,25 +341,19 @@ class TaskOptions:
 
         If not, all calls have the same options, and a bulk enqueue need not apply them to each call.
         """
-        return self.unique is True or bool(self._key_functions)
+        return self.unique is True or bool(self.key_functions)
 
     def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
         """Name the options whose key function needs arguments, for Django's system check of scheduled tasks."""
         call = self._call(args=(), kwargs={}, parameters=parameters)
         # `arguments_for` returns None if the function cannot be called with the arguments of `call`.
-        return [name for name, function in self._key_functions if call.arguments_for(function) is None]
+        return [name for name, function in self.key_functions if call.arguments_for(function) is None]
 
     @property
-    def _key_functions(self) -> list[tuple[str, Callable[..., object]]]:
+    def key_functions(self) -> list[tuple[str, Callable[..., object]]]:
         """The functions that `apply` calls with the task's arguments, each with the name of its option."""
         debounce_key = None if self.debounce is None else self.debounce.key
-        keys: dict[str, bool | Key | None] = {
-            "resource_key": self.resource_key,
-            "fairness_key": self.fairness_key,
-            "debounce.key": debounce_key,
-            "unique": self.unique,
-            "sequence_key": self.sequence_key,
-        }
+        keys = {name: getattr(self, name) for name in (*KEY_OPTIONS, "unique")} | {"debounce.key": debounce_key}
         tags = [("tags", source) for source in self.tags or () if callable(source)]
         return [*((name, key) for name, key in keys.items() if callable(key)), *tags]
 
@@ -379,11 +375,6 @@ class TaskOptions:
                 f"expires_in ({self.expires_in.total_seconds():g} seconds) includes the wait for the task's start "
                 f"time, so it must be longer than that wait ({round(wait.total_seconds(), 3):.10g} seconds)"
             )
-
-
-NAMES = tuple(member.name for member in fields(TaskOptions))
-CALL_NAMES = tuple(CallOptions.__annotations__)
-SEQUENCE_NAMES = tuple(SequenceOptions.__annotations__)
 
 
 def cleared_by(given: Mapping[str, object]) -> tuple[str, ...]:
@@ -423,8 +414,9 @@ def _check_needs_no_arguments(function: Callable[..., Any], *, takes_context: bo
         ) from None
 
 
-def _milliseconds(duration: timedelta | None) -> int | None:
-    return None if duration is None else round(duration.total_seconds() * 1000)
+def _as_member(value: Any) -> Any:
+    """Return an option's value in the form of a submission, which has durations in milliseconds."""
+    return round(value.total_seconds() * 1000) if isinstance(value, timedelta) else value
 
 
 def _exception_classes(value: object, name: str) -> tuple[type[BaseException], ...]:
@@ -503,6 +495,15 @@ def _keywords(value: object, name: str) -> tuple[str, ...]:
     return tuple(value)
 
 
+NAMES = tuple(member.name for member in fields(TaskOptions))
+CALL_NAMES = tuple(CallOptions.__annotations__)
+# Each of these is a string, or a function of the task's arguments that returns one.
+KEY_OPTIONS = ("resource_key", "fairness_key", "sequence_key")
+KEY_MEMBERS = (*KEY_OPTIONS, "unique_key")  # the members of a submission that are keys, and so get a tenant's prefix
+_RENAMED = {"timeout": "attempt_timeout_ms", "expires_in": "expires_in_ms", "unique": "unique_key"}
+# The member of a submission that each option of a call sets. The idempotency key is sent beside the submission.
+MEMBER_BY_OPTION = {name: _RENAMED.get(name, name) for name in CALL_NAMES if name != "key"}
+
 # The check of each option takes its value and name. It returns the form to store, or raises ConfigError.
 _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "retry": checked_retry,
@@ -510,12 +511,10 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "timeout": partial(checked_duration, TIMEOUT_MIN, TIMEOUT_MAX),
     "expires_in": partial(checked_duration, _MILLISECOND, HORIZON),
     "key": partial(string_or_function, _idempotency_key),
-    "resource_key": partial(string_or_function, checked_name),
-    "fairness_key": partial(string_or_function, checked_name),
+    **dict.fromkeys(KEY_OPTIONS, partial(string_or_function, checked_name)),
     "debounce": _debounce,
     "unique": _unique,
     "tags": checked_sources,
-    "sequence_key": partial(string_or_function, checked_name),
     "sequence_on_failure": _halt_or_continue,
     "ignore_in_keys": _keywords,
     "process": _boolean,

@@ -1,38 +1,37 @@
-"""Recognizes a call that is repeated with its idempotency key after a deploy has changed the task's definition.
+"""Recognizes a call that is repeated with its idempotency key, although its submission has changed.
 
-Such a call may have a new queue, timeout or task name, so Orbit reports a conflict. If nothing that the caller chose
-differs, the caller should get the earlier task instead.
+Orbit reports a conflict unless both submissions are equal. But if nothing that the caller chose differs, the caller
+should get the earlier task instead. There are two such differences:
+
+- One call has several *forms*. For example, an earlier release may have encoded it differently.
+- A deploy may have changed the task's *definition*: its name, or an option such as its queue.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.typed_json import read
-from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
-from orbit_sdk.shared.call_digests import OPTIONS
+from orbit_sdk.shared.call_digests import OPTIONS, is_call
+from orbit_sdk.tasks.options import MEMBER_BY_OPTION
 
-# The member of a submission that stands for each option, where their names differ.
-_MEMBERS = {
-    "queue": "queue_id",
-    "timeout": "attempt_timeout_ms",
-    "expires_in": "expires_in_ms",
-    "unique": "unique_key",
-    "sequence_on_failure": "sequence_key",
-}
+# The name under which a call's digest has each option. It has both options of a sequence as one.
+_MEMBERS = {**MEMBER_BY_OPTION, "queue": "queue_id", "sequence_on_failure": "sequence_key"}
 
 
 class Definition(NamedTuple):
     """What is needed to tell a change of a task's definition from a different call.
 
     `aliases` are the task's former names. `overridden` names the options that the call has set itself. All other
-    options come from the definition.
+    options come from the definition. `other_forms` takes a key and a submission, and returns the call's other forms.
     """
 
     aliases: Sequence[str] = ()
     overridden: Collection[str] = ()
+    other_forms: Callable[[str, SubmitTask], Sequence[SubmitTask]] = lambda key, task: ()
 
     def explains(self, different: Iterable[str]) -> bool:
         """Whether a changed definition can explain a difference in each of these members of a submission.
@@ -48,19 +47,32 @@ class Definition(NamedTuple):
 def find_earlier_call(
     client: OrbitClient, key: str, task: SubmitTask, definition: Definition, *, deadline: float
 ) -> Accepted | None:
-    """After a conflict, return the task that has `key` if only its definition differs, and otherwise None.
+    """After a conflict, return the task that has `key` if it is the same call, and otherwise None.
 
-    It submits the call again under each of the task's names. The key is taken, so that creates no task.
+    It submits the call again in each form and under each of the task's names. The key is taken, so that creates no
+    task. Raises OrbitError if Orbit gives no certain answer within `deadline` seconds.
     """
-    for name in (task.handler, *definition.aliases):
+    candidates = list(definition.other_forms(key, task))
+    if isinstance(task.payload, dict) and is_call(task.payload):
+        candidates += [replace(task, handler=name) for name in (task.handler, *definition.aliases)]
+    redefined = None
+    for candidate in candidates:
         try:
-            return client.submit_task_until_known(key, replace(task, handler=name), deadline=deadline)
+            return client.submit_task_until_known(key, candidate, deadline=deadline)
+        except InvalidArgument:  # This form has a priority that the namespace lacks.
+            continue
         except IdempotencyConflict as conflict:
-            # Orbit lists the options that differ only if the rest of the call, such as name and arguments, is the same.
-            different = conflict.detail("different_options")
-            if different is not None and definition.explains(different):
-                members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
-                # This rebuilds the earlier task's receipt. Every task has revision 1 when it is accepted.
-                receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")
-                return Accepted(receipt, None, conflict.request_id or "")
-    return None
+            redefined = redefined or _redefined_task(conflict, definition)
+    return redefined
+
+
+def _redefined_task(conflict: IdempotencyConflict, definition: Definition) -> Accepted | None:
+    """Return the earlier task if a changed definition explains the conflict."""
+    # Orbit lists the options that differ only if the rest of the call, such as name and arguments, is the same.
+    different = conflict.detail("different_options")
+    if different is None or not definition.explains(different):
+        return None
+    members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
+    # This rebuilds the earlier task's receipt. Every task has revision 1 when it is accepted.
+    receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")
+    return Accepted(receipt, None, conflict.request_id or "")

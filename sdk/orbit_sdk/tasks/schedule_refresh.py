@@ -12,18 +12,14 @@ from typing import Any, NamedTuple
 
 from orbit_sdk.models.plans import OutdatedPlan
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.tasks.options import MEMBER_BY_OPTION, TaskOptions
 from orbit_sdk.worker.databases.django_connections import fresh_connections
 
 _log = logging.getLogger("orbit_sdk.schedules")
-# The member of a submission that each option sets.
-MEMBER_BY_OPTION = {
-    "retry": "retry",
-    "timeout": "attempt_timeout_ms",
-    "expires_in": "expires_in_ms",
-    "unique": "unique_key",
-    **{name: name for name in ("priority", "resource_key", "fairness_key", "tags")},
-    **{name: name for name in ("sequence_key", "sequence_on_failure")},
+# The options that a schedule's runs take from their task, each with the member of a submission that it sets.
+SCHEDULE_MEMBERS = {
+    **{name: member for name, member in MEMBER_BY_OPTION.items() if name not in ("debounce", "sensitive")},
+    "priority": "priority",
 }
 
 
@@ -43,7 +39,7 @@ def options_digest(tasks: Iterable[DeclaredTask]) -> str:
     descriptions = []
     for task in tasks:
         values = vars(task.options) | {"priority": task.priority, "retry": task.options.retry_policy}
-        descriptions.append((task.handler, task.version, [_described(values[name]) for name in MEMBER_BY_OPTION]))
+        descriptions.append((task.handler, task.version, [_described(values[name]) for name in SCHEDULE_MEMBERS]))
     return hashlib.sha256(repr(sorted(descriptions)).encode()).hexdigest()
 
 
@@ -70,5 +66,5 @@ def refreshes(plans: Sequence[OutdatedPlan], tasks: Iterable[DeclaredTask]) -> l
             except Exception as error:  # A task's key function can raise anything.
                 _log.error("The schedule %s keeps its options: %s: %s", plan.name, type(error).__name__, error)
                 continue
-            document["options"] = {name: members[name] for name in MEMBER_BY_OPTION.values() if name in members}
+            document["options"] = {name: members[name] for name in SCHEDULE_MEMBERS.values() if name in members}
     return documents

@@ -14,7 +14,7 @@ from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.states import Policy, RetryMode
-from orbit_sdk.tasks.options import HORIZON, TIMEOUT_MAX, TIMEOUT_MIN
+from orbit_sdk.tasks.options import HORIZON, KEY_MEMBERS, TIMEOUT_MAX, TIMEOUT_MIN
 
 _MILLISECOND = timedelta(milliseconds=1)
 _RANGES = {
@@ -32,7 +32,7 @@ def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] 
     """
     for name in ("queue", "handler", "handler_version", "payload_version"):
         checked_name(getattr(task, name), name)
-    for name in ("resource_key", "fairness_key", "unique_key", "sequence_key"):
+    for name in KEY_MEMBERS:
         if (key := getattr(task, name)) is not None:
             checked_name(key, name)
     for name, (lowest, highest) in _RANGES.items():

@@ -33,15 +33,16 @@ class OrbitConfig(AppConfig):
     def import_models(self) -> None:
         super().import_models()
         # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
-        from orbit_sdk.app.sending import Outbox, register_outbox
+        from orbit_sdk.app.sending import Outbox, register_outbox, register_tenants
         from orbit_sdk.contrib.django.atomic.records import ProjectRecords
+        from orbit_sdk.contrib.django.defining.tenant_activation import AppTenants
         from orbit_sdk.contrib.django.destinations import main_policy
         from orbit_sdk.contrib.django.outbox.app_handles import OutboxHandle
-        from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
         from orbit_sdk.contrib.django.server import models  # noqa: F401 (registers the model)
         from orbit_sdk.worker.handling.atomic import register_records
 
-        register_outbox(Outbox(OutboxHandle, OutboxConflict, main_policy))  # for App tasks with `outbox=True`
+        register_outbox(Outbox(OutboxHandle, main_policy))  # for App tasks with `outbox=True`
+        register_tenants(AppTenants())
         register_records(ProjectRecords())  # the completion records of atomic tasks
 
     def ready(self) -> None:

@@ -26,7 +26,7 @@ Orbit's own state.
 A namespace's *policy* says how it treats priorities. Under STRICT, a higher priority always goes first. Under AGED, a
 task that has waited long enough overtakes more urgent ones.
 
-The class is an entry point. `enqueueing.py` and `bulk.py` enqueue calls, `results/by_id.py` and `results/finding.py`
+The class is an entry point. `enqueueing.py` enqueues calls, `results/by_id.py` and `results/finding.py`
 read results, and `backend_checks.py` checks the settings.
 """
 
@@ -44,7 +44,7 @@ from django.utils import timezone
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django import backend_checks, bulk, compat, enqueueing
+from orbit_sdk.contrib.django import backend_checks, compat, enqueueing
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions, tenants
 from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of
@@ -218,7 +218,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         With the outbox, all calls are written or none. An error names the call that caused it.
         """
         self.validate_task(task)
-        return bulk.enqueue_many(self, task, calls)
+        return enqueueing.enqueue_many(self, task, calls)
 
     async def aenqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
         with workflow_calls.from_coroutine():
@@ -240,8 +240,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
                 plan = replace(plan, task=scope.submission(plan.task))
             options = options_of(task, self)
             overridden = submissions.definition_of(task, options).overridden
-            if getattr(task, "_added_tags", ()):
-                overridden = [*overridden, "tags"]
             change = schedule_change(task.module_path, options, name, plan, overridden)
         if self.uses_outbox:
             from orbit_sdk.contrib.django.outbox import schedule_changes

@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar,
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask
-from orbit_sdk.models.tasks import RetryPolicy
-from orbit_sdk.tasks.options import DefinitionOptions, NamedTask, SequenceOptions
-from orbit_sdk.tasks.tags import Tags
+from orbit_sdk.tasks.options import DefinitionOptions
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.task_types import ContextDecorator, ContextTask, Decorator, Task
@@ -18,13 +16,7 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 
-class _OrbitOptions(DefinitionOptions, SequenceOptions, total=False):
-    on_failure: NamedTask | str | None
-    step_retry: RetryPolicy | int | None
-    tags: Tags | None
-
-
-class DecoratorOptions(_OrbitOptions, total=False):
+class DecoratorOptions(DefinitionOptions, total=False):
     """The keywords of `task`, except `takes_context`, which changes the task's type."""
 
     priority: int
@@ -75,7 +67,7 @@ def task(
     queue_name: str = "default",
     backend: str = "default",
     takes_context: bool = False,
-    **options: Unpack[_OrbitOptions],
+    **options: Unpack[DefinitionOptions],
 ) -> Any:
     """Define a Django task. Use it as `@task` or `@task(retry=3)`.
 

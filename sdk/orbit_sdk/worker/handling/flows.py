@@ -29,10 +29,12 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler, RunIn
 from orbit_sdk.worker.handling.large_flows import expanded, has_short_result, is_larger, short_result, shortened
 from orbit_sdk.worker.outcomes import ChildFailed, Fail
+from orbit_sdk.worker.workflows.children import ChildOptions
 from orbit_sdk.worker.workflows.step_codec import GatherRecord, gather_name
 
 FLOW_HANDLER: Final = "orbit.flow"
 FLOW_VERSION: Final = "v1"
+_PART_OPTIONS: Final = ChildOptions.__optional_keys__ - {"args", "kwargs"}
 _CANCEL_NOTICE_SECONDS: Final = 60.0  # how long a flow whose parts were refused waits for its cancel message
 
 
@@ -121,19 +123,10 @@ def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Submi
         payload = _payload(ctx, part, [])
     if _is_nested_flow(part):
         return ctx.child(FLOW_HANDLER, payload, version=FLOW_VERSION, retry=RetryPolicy.safe())
-    retry = part.get("retry")
-    return ctx.child(
-        part["handler"],
-        payload,
-        version=part["handler_version"],
-        queue=part["queue"],
-        priority=part.get("priority"),
-        retry=None if retry is None else RetryPolicy(**retry),
-        attempt_timeout_ms=part.get("attempt_timeout_ms"),
-        expires_in_ms=part.get("expires_in_ms"),
-        resource_key=part.get("resource_key"),
-        fairness_key=part.get("fairness_key"),
-    )
+    options = {name: value for name, value in part.items() if name in _PART_OPTIONS}
+    if "retry" in options:
+        options["retry"] = RetryPolicy(**options["retry"])
+    return ctx.child(part["handler"], payload, version=part["handler_version"], **options)
 
 
 def _payload(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:

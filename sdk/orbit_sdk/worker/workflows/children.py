@@ -77,7 +77,7 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides = _overridden_fields(child, options)
     child = replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
-    # In a Django project with several tenants, a child gets its tenant's keys and tags. Other children are unchanged.
+    # In a Django project with several tenants, a task gets its tenant's keys and tags. A handler's are unchanged.
     return within_tenant(handler, child, parent.task.tags)
 
 
@@ -116,9 +116,9 @@ def submission_of_child(
 
 
 @singledispatch
-def within_tenant(task: object, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
+def within_tenant(task: Any, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
     """Return the child with its tenant's keys and tags. The Django integration registers its tasks here."""
-    return child
+    return task._within_tenant(child, parent_tags) if hasattr(task, "_within_tenant") else child
 
 
 @singledispatch

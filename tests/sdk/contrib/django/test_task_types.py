@@ -16,9 +16,7 @@ from orbit_sdk.contrib.django.decorator import DecoratorOptions
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.task import UsingOptions
 from orbit_sdk.contrib.django.tasks import OrbitTask, OrbitTaskResult
-from orbit_sdk.tasks.options import CALL_NAMES, NAMES, SEQUENCE_NAMES
-
-ONLY_FOR_DJANGO = {"on_failure", "step_retry", "tags", *SEQUENCE_NAMES}
+from orbit_sdk.tasks.options import CALL_NAMES, NAMES
 
 
 def keywords(function: Callable[..., object]) -> set[str]:
@@ -29,8 +27,8 @@ def keywords(function: Callable[..., object]) -> set[str]:
     ("typed", "function", "shared"),
     [
         (DecoratorOptions, task, NAMES),
-        (AppOptions, App.task, set(NAMES) - ONLY_FOR_DJANGO),
-        (UsingOptions, compat.Task.using, (*CALL_NAMES, *SEQUENCE_NAMES, "tags")),
+        (AppOptions, App.task, NAMES),
+        (UsingOptions, compat.Task.using, CALL_NAMES),
         (SubmitOptions, AppTask.apply_async, CALL_NAMES),
     ],
 )

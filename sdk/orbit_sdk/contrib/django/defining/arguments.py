@@ -9,7 +9,6 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from orbit_sdk.contrib.django.defining.payloads import Call
-from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.call_types import CallTypes
@@ -42,7 +41,6 @@ def restore_arguments(result: "TaskResult", call: Call, *, must_fit: bool = Fals
     if call.typed:
         types = types_of(result.task)
         restore = types.arguments if must_fit else types.readable_arguments
-        # `wrapped_arguments` marks the arguments that `typed` lists, and `restore` converts the marked ones.
-        args, kwargs = restore(*wrapped_arguments(result.args, result.kwargs, call.typed))
+        args, kwargs = restore(result.args, result.kwargs, call.typed)
         result.args[:] = args
         result.kwargs.update(kwargs)

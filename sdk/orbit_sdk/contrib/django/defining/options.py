@@ -6,7 +6,6 @@
 
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Protocol
@@ -40,14 +39,11 @@ def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOpt
     """
     settings = (backend or task.get_backend()).options
     options = _before_defaults(task, settings)
-    options = _with_defaults(options, _defaults(settings), task)
+    if "DEFAULTS" in settings:
+        options = _with_defaults(options, _defaults(settings), task)
     # `using()` records on the task which options it has turned off, and which tags it has added. Only an OrbitTask has
     # these attributes.
-    options = options.without(getattr(task, "_cleared", ()))
-    added_tags = getattr(task, "_added_tags", ())
-    if not added_tags:
-        return options
-    return replace(options, tags=(*(options.tags or ()), *added_tags))
+    return options.without(getattr(task, "_cleared", ())).with_tags(getattr(task, "_added_tags", ()))
 
 
 def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool:
@@ -140,7 +136,7 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
         usable.pop("timezone", None)
     if has_steps or is_async:
         usable.pop("process", None)
-    return TaskOptions(**merged)
+    return options.over(defaults.without(defaults.given().keys() - usable.keys()))
 
 
 def _retries_on_request(options: TaskOptions) -> bool:

@@ -7,10 +7,9 @@ and the caller must not get a conflict for a difference that it has not made. Th
 - One call has several *forms*. Its payload has an `id` only if it went through the outbox. Also, Django's priority is
   converted to Orbit's priority, its *level*. The level depends on the SDK's version, and on whether the process knew
   the namespace's priority policy (AGED or STRICT). `other_forms` lists the alternatives, so that each can be tried.
-- A deploy between the two calls may have renamed the task or changed its options. `definition_of` collects what is
-  needed to allow for that.
+- A deploy between the two calls may have renamed the task or changed its options.
 
-`find_same_call` uses both after Orbit has reported a conflict.
+`definition_of` collects what is needed to allow for both.
 """
 
 import hashlib
@@ -30,12 +29,11 @@ from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, read_payload
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
-from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.tasks import Accepted, SubmitTask
-from orbit_sdk.shared.call_digests import is_call
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.options import CALL_NAMES, SEQUENCE_NAMES, TaskOptions
+from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Scope
+from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters, parameters_of
 from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 
@@ -49,22 +47,25 @@ def submission_of(
     task: "DjangoTask", call: Call, policy: Policy | None, options: TaskOptions | None = None
 ) -> SubmitTask:
     """Return the submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError or TypeError."""
-    submission = SubmitTask(
-        queue=task.queue_name,
-        handler=task.module_path,
-        handler_version=VERSION,
-        payload=encoded(task, call).as_payload(),
-        priority=orbit_priority(task.priority, policy),
-        available_at=aware_run_after(task),
+    payload = encoded(task, call).as_payload()
+    template = call_builder(task, policy, options or options_of(task)).template(call.args, call.kwargs)
+    return replace(template, payload=payload)
+
+
+def call_builder(
+    task: "DjangoTask", policy: Policy | None, options: TaskOptions, scope: Scope = NO_TENANTS
+) -> CallBuilder:
+    """Return the builder of the task's calls. `options` are those in effect."""
+    priority = orbit_priority(task.priority, policy)
+    base = SubmitTask(
+        task.queue_name, task.module_path, None, VERSION, priority=priority, available_at=aware_run_after(task)
     )
-    options = options or options_of(task)
     parameters = task_parameters(task)
     # `unique=True` compares calls by their arguments, and leaves out those that equal their parameter's default. That
     # needs to know which parameter gets each argument, which is less certain if middleware can insert arguments.
     if options.unique is True and task.get_backend().options.get("MIDDLEWARE"):
         parameters = parameters.behind_middleware()
-    # `apply` adds the options to the submission. An option that is a function is called with the task's arguments.
-    return options.apply(submission, call.args, call.kwargs, parameters)
+    return CallBuilder(base, options, parameters, scope)
 
 
 def task_parameters(task: "DjangoTask") -> Parameters:
@@ -135,24 +136,23 @@ def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
     `task`, and are compared with those of the task as its decorator declared it.
     """
     declared = declared_task(task.module_path) or task
-    declared_options = options_of(declared, task.get_backend())
     overridden = []
-    for name in (*CALL_NAMES, *SEQUENCE_NAMES):  # the options that `using()` can set
-        if getattr(options, name) != getattr(declared_options, name):
-            overridden.append(name)
+    if declared is not task:
+        declared_options = options_of(declared, task.get_backend())
+        overridden += [name for name in CALL_NAMES if getattr(options, name) != getattr(declared_options, name)]
     if task.queue_name != declared.queue_name:
         overridden.append("queue")
     if task.priority != declared.priority:
         overridden.append("priority")
-    return Definition(options.aliases or (), overridden)
+    return Definition(options.aliases or (), overridden, other_forms)
 
 
 def _definition_of_entry(submission: SubmitTask) -> Definition:
     """Return only the task's former names, because an outbox entry does not say which options its call has set."""
     declared = declared_task(submission.handler)
     if declared is None or declared.backend not in getattr(settings, "TASKS", {}):
-        return Definition()
-    return Definition(options_of(declared).aliases or ())
+        return Definition(other_forms=other_forms)
+    return Definition(options_of(declared).aliases or (), other_forms=other_forms)
 
 
 def placeholder_of(task: SubmitTask) -> SubmitTask:
@@ -162,24 +162,11 @@ def placeholder_of(task: SubmitTask) -> SubmitTask:
     )
 
 
-def find_same_call(
-    client: OrbitClient, key: str, task: SubmitTask, definition: Definition | None = None, *, deadline: float = 0.0
-) -> Accepted | None:
-    """After an IDEMPOTENCY_CONFLICT, return the task that has `key` if it is the same call in another form, else None.
+def with_placeholder(definition: Definition) -> Definition:
+    """Add the form in which Orbit has a call that was canceled in the outbox."""
+    return definition._replace(other_forms=lambda key, task: [*definition.other_forms(key, task), placeholder_of(task)])
 
-    `task` is the submission that Orbit has refused. A relay passes no `definition`, because it has only the entry.
 
-    The key is taken, so none of these requests creates a task. Raises OrbitError if Orbit gives no certain answer
-    within `deadline` seconds.
-    """
-    # If the call was canceled in the outbox, a placeholder has its key.
-    for form in (*other_forms(key, task), placeholder_of(task)):
-        try:
-            return client.submit_task_until_known(key, form, deadline=deadline)
-        except (IdempotencyConflict, InvalidArgument):  # not this form, or a level that the namespace does not have
-            continue
-    # No form has matched. The call may still differ only by what a deploy has changed. Unlike the forms, that applies
-    # to App tasks too, and `is_call` accepts the payloads of both kinds.
-    if not isinstance(task.payload, dict) or not is_call(task.payload):
-        return None
-    return find_earlier_call(client, key, task, definition or _definition_of_entry(task), deadline=deadline)
+def find_same_call(client: OrbitClient, key: str, task: SubmitTask) -> Accepted | None:
+    """Like `find_earlier_call`, for a relay, which has only the entry."""
+    return find_earlier_call(client, key, task, with_placeholder(_definition_of_entry(task)), deadline=0.0)

@@ -31,18 +31,9 @@ from orbit_sdk.models import workflow_calls
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.named_schedules import Schedulable
-from orbit_sdk.tasks.options import (
-    CALL_NAMES,
-    SEQUENCE_NAMES,
-    CallOptions,
-    SequenceOptions,
-    TaskOptions,
-    UnknownOption,
-    cleared_by,
-    refuse_unknown,
-)
+from orbit_sdk.tasks.options import CallOptions, TaskOptions, UnknownOption, cleared_by, refuse_unknown
 from orbit_sdk.tasks.schedule_option import Schedule
-from orbit_sdk.tasks.tags import Tags, TagSources, checked_sources
+from orbit_sdk.tasks.tags import TagSources
 
 T = TypeVar("T", bound=DjangoTask)
 
@@ -53,14 +44,13 @@ TEST_BACKEND_MODULES = frozenset(  # the modules of Django's ImmediateBackend an
 _NOT_OPTIONS = ("func", "run_after", "_cleared", "_added_tags")  # fields that a user does not pass to the decorator
 
 
-class UsingOptions(CallOptions, SequenceOptions, total=False):
+class UsingOptions(CallOptions, total=False):
     """The keywords of `using`."""
 
     priority: int | None
     queue_name: str | None
     run_after: datetime | None
     backend: str | None
-    tags: Tags | None
 
 
 class OrbitTaskFailed(Exception):
@@ -152,32 +142,26 @@ class OrbitTask(_DeferrableTask, Schedulable):
     def using(self, **options: Unpack[UsingOptions]) -> Self:
         """Return a copy of the task with other options for its calls.
 
-        It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
-        `expires_in`, `key`, `resource_key`, `fairness_key`, `sequence_key`, `sequence_on_failure`, `debounce`,
-        `unique` and `sensitive`. None turns off `debounce`, and keeps the task's value of any other option. `tags` adds
-        to the task's tags.
+        It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's options for one call. None
+        turns off `debounce`, and keeps the task's value of any other option. `tags` adds to the task's tags.
         Raises InvalidTaskError, or TypeError for an unknown option.
         """
         changes: dict[str, Any] = dict(options)
         for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
         with as_invalid_task(self):
-            tags = changes.pop("tags", None)
-            added_tags = self._added_tags
-            if tags is not None:
-                added_tags += checked_sources(tags, "tags")
-            TaskOptions.of_call(changes, other_names=(*_DJANGO_CALL_NAMES, *SEQUENCE_NAMES, "tags"))  # only validates
+            added_tags = TaskOptions.of_call(changes, other_names=_DJANGO_CALL_NAMES).tags or ()
             run_after = for_django.get("run_after")
             if not isinstance(run_after, datetime | None):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
 
-        for_orbit = {name: changes[name] for name in (*CALL_NAMES, *SEQUENCE_NAMES) if changes.get(name) is not None}
+        for_orbit = {name: value for name, value in changes.items() if value is not None and name != "tags"}
         # `using(debounce=None)` must also overrule a `debounce` from the settings, so `_cleared` records its name. What
         # an earlier `using()` has turned off stays off, unless this call sets it again.
         cleared_earlier = dict.fromkeys(self._cleared)  # each with the value None
         cleared = cleared_by(cleared_earlier | changes)
         for name in cleared:
             for_orbit[name] = None
-        for_orbit.update(_cleared=cleared, _added_tags=added_tags)
+        for_orbit.update(_cleared=cleared, _added_tags=self._added_tags + added_tags)
         return cast(Self, replace(Task.using(self, **for_django), **for_orbit))
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:

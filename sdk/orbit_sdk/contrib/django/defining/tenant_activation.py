@@ -5,15 +5,22 @@ report attempts. The first activation in a process finds it, by entering each it
 tenant.
 """
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from contextvars import ContextVar
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any
 
+from django.db import connections
+
 from orbit_sdk.contrib.django.defining import tenants
+from orbit_sdk.contrib.django.destinations import main_backend
 from orbit_sdk.models import attempt_scope
+from orbit_sdk.tasks.calls import Scope, Tenants
 from orbit_sdk.tasks.execution import Middleware, load_middleware
+from orbit_sdk.worker.handling.context import Context
 
 Activation = Callable[[], AbstractContextManager[None]]
 
@@ -79,6 +86,45 @@ def during_attempt(activation: Activation) -> Iterator[None]:
 def of_attempt() -> AbstractContextManager[None]:
     """Return a context manager that activates the tenant of the running task."""
     return _of_attempt.get()()
+
+
+class AppTenants(Tenants):
+    """Gives App tasks the tenants of the main backend. They do not run in its MIDDLEWARE."""
+
+    def current_scope(self) -> Scope:
+        return tenants.current_scope(_main_settings())
+
+    def scope_of_child(self, parent_tags: Iterable[str]) -> Scope:
+        return tenants.scope_of_child(_main_settings(), parent_tags)
+
+    def activated(self, tags: Iterable[str], attempt: Context | None = None) -> AbstractContextManager[None]:
+        tenant = tenants.tenant_in(tags)
+        return nullcontext() if tenant is None else activated(_main_settings(), tenant, attempt)
+
+    @asynccontextmanager
+    async def activated_in_coroutine(self, attempt: Context) -> AsyncIterator[None]:
+        """The middleware is written for a thread, and may make queries. The coroutine gets the variables it sets."""
+        if tenants.tenant_in(attempt.tags) is None:
+            yield
+            return
+        variables, entered, thread = copy_context(), ExitStack(), ThreadPoolExecutor(1, "orbit-tenant")
+        entered.callback(connections.close_all)
+        try:
+            activation = self.activated(attempt.tags, attempt)
+            await asyncio.wrap_future(thread.submit(variables.run, entered.enter_context, activation))
+            with ExitStack() as copied:
+                for variable, value in variables.items():
+                    copied.callback(variable.reset, variable.set(value))
+                yield
+        finally:
+            closing = thread.submit(variables.run, entered.close)
+            thread.shutdown(wait=False)
+            await asyncio.shield(asyncio.wrap_future(closing))
+
+
+def _main_settings() -> Mapping[str, Any]:
+    backend = main_backend()
+    return {} if backend is None else backend.options
 
 
 def _enter(settings: Mapping[str, Any], tenant: str, attempt: object) -> ExitStack:

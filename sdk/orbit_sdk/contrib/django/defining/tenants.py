@@ -24,38 +24,13 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import NAME_LENGTH_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.tags import TAGS_MAX
+from orbit_sdk.tasks.calls import NO_TENANTS
+from orbit_sdk.tasks.calls import Scope as Scope
+from orbit_sdk.tasks.options import KEY_MEMBERS
 
 # An ID becomes part of idempotency keys, so it has only their characters. A slash would make the prefix ambiguous.
 _TAG = re.compile(r"tenant:([!-.0-~]{1,64})")
 _ID_RULE = "None, an integer, a UUID, or 1 to 64 printable ASCII characters without spaces or slashes"
-_KEY_FIELDS = ("resource_key", "fairness_key", "unique_key", "sequence_key")
-
-
-class Scope:
-    """Adapts the names in a call to its tenant. This class is for a backend without the option, and changes nothing."""
-
-    tenant: str | None = None
-    follow_up: "_FollowUp | None" = None
-
-    def can_see(self, tags: Iterable[str]) -> bool:
-        """Whether a task with these tags exists for the caller. A tenant sees only its own tasks."""
-        return self.tenant is None or tenant_in(tags) == self.tenant
-
-    def name(self, name: str) -> str:
-        """Return a key, a tag or a schedule's name as Orbit stores it."""
-        return name
-
-    def idempotency_key(self, key: str | None) -> str | None:
-        """Return the call's idempotency key as Orbit stores it, if the call has one."""
-        return key
-
-    def tags(self, tags: Collection[str]) -> tuple[str, ...]:
-        """Return the tags that the call is submitted with. Raises ConfigError."""
-        return tuple(tags)
-
-    def submission(self, submission: SubmitTask) -> SubmitTask:
-        """Return the submission with the keys and tags that Orbit stores. Raises ConfigError."""
-        return submission
 
 
 class _WithoutTenant(Scope):
@@ -90,6 +65,9 @@ class _OfTenant(Scope):
     tenant: str
     follow_up: _FollowUp | None = None
 
+    def can_see(self, tags: Iterable[str]) -> bool:
+        return tenant_in(tags) == self.tenant
+
     def name(self, name: str) -> str:
         tag = _tag_of(self.tenant)
         # A name that was read from a task, as in `using(tags=context.tags)`, has the prefix already.
@@ -117,7 +95,7 @@ class _OfTenant(Scope):
 
     def submission(self, submission: SubmitTask) -> SubmitTask:
         changes: dict[str, Any] = {"tags": self.tags(submission.tags)}
-        for field in _KEY_FIELDS:
+        for field in KEY_MEMBERS:
             if (key := getattr(submission, field)) is not None:
                 changes[field] = self.name(key)
         debounce = submission.debounce
@@ -134,7 +112,7 @@ def current_scope(settings: Mapping[str, Any]) -> Scope:
     """Return the scope of a call that is made now. `settings` are the backend's OPTIONS. Raises ConfigError."""
     function = tenant_function(settings)
     if function is None:
-        return Scope()
+        return NO_TENANTS
     follow_up = _follow_up.get()
     if follow_up is not None:
         tenant = tenant_in(follow_up.tags)
@@ -171,6 +149,11 @@ def following(key: str, tags: Collection[str]) -> Iterator[None]:
         yield
     finally:
         _follow_up.reset(token)
+
+
+def is_following() -> bool:
+    """Whether the caller is inside `following`."""
+    return _follow_up.get() is not None
 
 
 @contextmanager

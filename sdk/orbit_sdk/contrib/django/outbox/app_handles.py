@@ -15,22 +15,19 @@ from asgiref.sync import sync_to_async
 
 from orbit_sdk.app import App
 from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
-from orbit_sdk.app.sending import LegacyForm, Submission
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import schedule_changes
-from orbit_sdk.contrib.django.outbox.batches import NewEntry, add_many
+from orbit_sdk.contrib.django.outbox.calls import write_call, write_calls
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
-from orbit_sdk.contrib.django.outbox.keys import keys_of
-from orbit_sdk.encoding.wire import check_key
-from orbit_sdk.errors import ApiError, InvalidRequest, NotFound, OrbitError
-from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.errors import ApiError, NotFound, OrbitError
 from orbit_sdk.shared.outbox.pruning import SHORTEST_PERIOD
 from orbit_sdk.states import TaskState
-from orbit_sdk.tasks.batches import prefix_call_index
+from orbit_sdk.tasks.calls import Outgoing
 from orbit_sdk.tasks.controls import Control
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.reading import TaskReader
@@ -59,46 +56,16 @@ class OutboxHandle(TaskHandle[Any]):
         self._prunable_at = datetime.now(UTC) + SHORTEST_PERIOD
 
     @classmethod
-    def write(
-        cls, app: App, key: str | None, task: SubmitTask, definition: Definition | None = None
-    ) -> TaskHandle[Any]:
-        """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
-        entry_key = outbox.new_key() if key is None else check_key(key)
-        try:
-            _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
-        except outbox.OutboxConflict as conflict:
-            if conflict.entry is None:  # The key is taken by an entry of another destination.
-                raise
-            # The earlier entry has other content. But a deploy may have changed the task's decorator since then, which
-            # is no conflict. `definition` says which options this call has set itself, and `require_same_call` raises
-            # again only if the calls differ by more than the decorator.
-            outbox.require_same_call(conflict.entry, [task], definition)
-            created = False
-        return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
+    def write(cls, app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
+        """Write the call to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
+        (earlier,) = write_call(call, definition).earlier
+        return cls(app, reference_of(call.key), deduplicated=earlier is not None)
 
     @classmethod
-    def write_many(
-        cls, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm, definition: Definition
-    ) -> list[TaskHandle[Any]]:
-        """Like `write` for each submission, but all or none.
-
-        `legacy_form` converts a task to an older form of the same call. A stored entry with the same key and that form
-        counts as a duplicate, not as a conflict.
-        """
-        entries = []
-        for index, (key, task) in enumerate(submissions):
-            try:
-                request = outbox.encode_request(task)
-            except InvalidRequest as error:
-                prefix_call_index(error, index)  # The message now says which call is invalid.
-                raise
-            priority = outbox.sending_priority(task)
-            entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))
-        tasks = [task for _key, task in submissions]
-        written = add_many(entries, lambda index: [legacy_form(tasks[index])], definition)
-        # For each call, `earlier` has the entry that already had its key, or None.
-        pairs = zip(entries, written.earlier, strict=True)
-        return [cls(app, outbox.reference_of(entry.key), deduplicated=earlier is not None) for entry, earlier in pairs]
+    def write_many(cls, app: App, calls: Sequence[Outgoing], definition: Definition) -> list[TaskHandle[Any]]:
+        """Like `write` for each call, but all or none."""
+        pairs = zip(calls, write_calls(calls, definition).earlier, strict=True)
+        return [cls(app, reference_of(call.key), deduplicated=earlier is not None) for call, earlier in pairs]
 
     @classmethod
     def find(cls, app: App, result_id: str) -> Found:
@@ -108,7 +75,7 @@ class OutboxHandle(TaskHandle[Any]):
         task = handle._reader().task(result_id) if entry is None else outbox.decode_request(entry.request)
         if entry is None or entry.task_id:  # The task was sent, so a missing entry no longer means uncommitted.
             handle._prunable_at = datetime.now(UTC)
-        return Found(handle, task.handler, task.handler_version)
+        return Found(handle, task.handler, task.handler_version, task.tags)
 
     @staticmethod
     def project_client() -> OrbitClient | None:

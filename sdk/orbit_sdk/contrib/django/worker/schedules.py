@@ -25,7 +25,6 @@ from orbit_sdk.contrib.django.defining.submissions import submission_of
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.encoding.names import checked_name
-from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
@@ -75,7 +74,7 @@ def _run_of(project: ProjectTasks, task: DjangoTask, policy: Policy | None, stor
     call = read_payload(stored["payload"])
     if call is None:
         raise ConfigError(EXPECTED)
-    args, kwargs = types_of(task).arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
+    args, kwargs = types_of(task).arguments(call.args, call.kwargs, call.typed)
     policy = policy or project.backend.known_policy()
     tenant = tenants.tenant_in(stored.get("tags", ()))
     with nullcontext() if tenant is None else tenants.defaulting_to(tenant):

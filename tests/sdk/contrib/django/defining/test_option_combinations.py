@@ -94,10 +94,8 @@ def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
 def test_a_shared_task_is_followed_once_with_the_arguments_that_it_ran_with(orbit, app, kind):
     define = task if kind == "django" else app.task
     charging = define(unique="all", on_settled=define(record))(charge)
-    charging.enqueue_many([((1,), {}), ((2,), {})])
-    orbit.run_pending()
-    (joined_while_unknown,) = charging.enqueue_many([((3,), {})])
-    settle(orbit, joined_while_unknown)
+    _, joined = charging.enqueue_many([((1,), {}), ((2,), {})])
+    settle(orbit, joined)
 
     orbit.run_pending()
 

@@ -6,7 +6,7 @@ import pytest
 from django.test import override_settings
 from django.utils import timezone
 
-from orbit_sdk import ApiError, App, BatchItem, Config, ConfigError, Debounce, InvalidRequest, SubmitTask
+from orbit_sdk import ApiError, BatchItem, Debounce, InvalidRequest, SubmitTask
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError
@@ -128,11 +128,6 @@ def test_bad_options_are_refused(orbit, bad):
         task(apply).using(**options).enqueue(1)
     with pytest.raises((InvalidRequest, ApiError), match="sequence_"):
         orbit.submit_task("k", SubmitTask("default", "h", None, **options))
-
-
-def test_an_app_has_no_sequences():
-    with pytest.raises(ConfigError, match="only for Django tasks"):
-        App(Config()).task(sequence_key="s")(apply)
 
 
 def test_direct_batches_keep_the_order_at_a_full_queue():

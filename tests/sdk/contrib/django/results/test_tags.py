@@ -9,7 +9,7 @@ from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
 
-from orbit_sdk import App, Config, ConfigError, Debounce, SubmitTask, Unknown
+from orbit_sdk import ConfigError, Debounce, SubmitTask, Unknown
 from orbit_sdk.contrib.django import outbox, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, task_backends
@@ -356,5 +356,3 @@ def test_invalid_input_names_its_field(packing):
             find("a", before=before)
     with pytest.raises(ConfigError, match="tag must"):
         packing.get_backend().cancel_all(tag=None)
-    with pytest.raises(ConfigError, match="only for Django"):
-        App(Config()).task(tags="a")(follow)

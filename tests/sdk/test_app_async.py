@@ -4,11 +4,13 @@ import asyncio
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
+from types import SimpleNamespace
 
 import pytest
 
 from orbit_sdk import App, Config, ConfigError, ConnectionLost, Fail, Unknown, WaitTimeout, chain
 from orbit_sdk.app import TaskFailed
+from orbit_sdk.client import async_polling, repeating
 from tests.sdk.fake_api import accepted_object
 from tests.support.python import run_python
 from tests.support.waiting import eventually
@@ -47,6 +49,24 @@ async def test_aget_raises_what_get_raises(app, orbit):
 
     with pytest.raises(TaskFailed, match="NEGATIVE"):
         await handle.aget(30)
+
+
+async def test_aget_pauses_for_a_tenth_of_its_wait(app, monkeypatch):
+    handle = await app.task(double).adelay(1)
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+
+    for module in (async_polling, repeating):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: sum(pauses)))
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+
+    with pytest.raises(WaitTimeout):
+        await handle.aget(20)
+
+    assert all(pause <= min(1, max(0.02, sum(pauses[:index]) / 10)) for index, pause in enumerate(pauses))
+    assert len(pauses) < 70
 
 
 async def test_aget_outlasts_a_lost_response(app, orbit):

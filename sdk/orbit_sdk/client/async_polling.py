@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from orbit_sdk.client import slot_waits
-from orbit_sdk.client.repeating import OUTAGE_SECONDS_MAX, OVERRUN_SECONDS_MAX, RetryBackoff, jittered
+from orbit_sdk.client.repeating import OUTAGE_SECONDS_MAX, OVERRUN_SECONDS_MAX, RetryBackoff, poll_pauses
 from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout, whole_wait_timeout
 
@@ -23,7 +23,7 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
     deadline = math.inf if seconds is None else time.monotonic() + seconds
     # The retry delays since the server stopped answering, or None while it answers.
     outage: RetryBackoff | None = None
-    polls = 0
+    pauses = poll_pauses(longest=1.0)
     while True:
         try:
             return await _check_in_time(task_id, check, None if seconds is None else deadline - time.monotonic())
@@ -32,8 +32,7 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
                 raise whole_wait_timeout(error, seconds) from None
             slot_waits.warn_if_in_task(seconds)  # A task that waits here keeps its worker slot.
             outage = None
-            polls += 1
-            pause = jittered(polls, first=0.02, longest=1.0)
+            pause = next(pauses)
         except OrbitError as error:
             outage = outage or RetryBackoff(OUTAGE_SECONDS_MAX if seconds is None else deadline - time.monotonic())
             pause = outage.delay_after(error)  # This raises `error` if it is final, or the time is up.

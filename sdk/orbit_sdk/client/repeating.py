@@ -11,7 +11,7 @@ of seconds to sleep.
 import math
 import random
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -31,6 +31,7 @@ LONGEST_DELAY_SECONDS = 5.0
 SHORTEST_TIMEOUT_SECONDS = 0.5  # A request gets at least this long, even just before the deadline.
 OUTAGE_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a server that does not answer
 OVERRUN_SECONDS_MAX = 5.0  # how long the last request of a wait may take after the wait's time limit
+SHORTEST_PAUSE_SECONDS = 0.02  # between the first polls of a wait that cannot use a long poll
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
 
 
@@ -42,6 +43,16 @@ def jittered(failures: int, *, first: float, longest: float) -> float:
     # The exponent is capped so that the power cannot overflow.
     ceiling = min(longest, first * 2.0 ** min(failures - 1, 32))
     return ceiling * random.uniform(0.5, 1)  # noqa: S311 (not a secret)
+
+
+def poll_pauses(longest: float) -> Iterator[float]:
+    """Yield the pauses between the polls of a wait that begins with the first of them, in seconds.
+
+    Each is a tenth of the wait so far, so a result is noticed soon, and a long wait needs few polls.
+    """
+    began_at = time.monotonic()
+    while True:
+        yield min(longest, max(SHORTEST_PAUSE_SECONDS, (time.monotonic() - began_at) / 10))
 
 
 class RetryBackoff:

@@ -17,7 +17,6 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import count
 from typing import TypeVar
 
 from django.db import Error as DatabaseError
@@ -25,7 +24,7 @@ from django.db import router
 
 from orbit_sdk.client.answers import one
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.repeating import jittered, wait_timeout
+from orbit_sdk.client.repeating import poll_pauses, wait_timeout
 from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
 from orbit_sdk.contrib.django.results.stored_tasks import StoredTasks
 from orbit_sdk.contrib.django.server.models import NodeDatabase
@@ -89,7 +88,7 @@ class DatabaseReader(TaskReader):
             except WaitTimeout as error:
                 raise whole_wait_timeout(error, timeout or 0.0) from None
 
-        polls = count(1)
+        pauses = poll_pauses(POLL_SECONDS_MAX)
         while True:
             # If the tables cannot be read, this one call waits through the API for all the remaining time.
             task = self._read(task_id, StoredTasks.task, wait_through_api)
@@ -100,7 +99,7 @@ class DatabaseReader(TaskReader):
                 return task
             if has_timed_out:
                 raise wait_timeout(task_id, task, timeout or 0.0)
-            time.sleep(min(seconds_left(), jittered(next(polls), first=0.02, longest=POLL_SECONDS_MAX)))
+            time.sleep(min(seconds_left(), next(pauses)))
 
     def _read(
         self, task_id: str, from_tables: Callable[[StoredTasks, str], T | None], from_api: Callable[[str], T]

@@ -87,10 +87,7 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
         ("plans", _earliest("orbit_plan", "next_fire_at")),
         ("webhooks", "SELECT 0 FROM orbit_webhook WHERE paused_at IS NULL LIMIT 1"),
         ("erasure", _earliest("orbit_erasure", "due_at")),
-        (
-            "bulk operations",
-            "SELECT MIN(COALESCE(run_at, step_at)) FROM orbit_bulk_operation WHERE run_at > 0 OR step_at > 0",
-        ),
+        ("bulk operations", _earliest("orbit_bulk_operation", "run_at")),
         # An empty table means that the first observation is due now.
         ("observation", "SELECT COALESCE(MIN(due_at), 0) FROM orbit_observation"),
         ("alerts", next_alert_sql(tx)),

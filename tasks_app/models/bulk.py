@@ -11,7 +11,7 @@ from django.db import models
 from django.db.models import F, Q
 
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField
-from tasks_app.models.constraints import at_least, check, is_member
+from tasks_app.models.constraints import at_least, check, is_member, only_when
 
 
 class BulkVerb(models.TextChoices):
@@ -21,22 +21,17 @@ class BulkVerb(models.TextChoices):
     RESOLVE = "RESOLVE", "Resolve tasks"
     RUN_NOW = "RUN_NOW", "Run tasks now"
 
-    @property
-    def step_column(self) -> str:
-        """Returns the name of the column that holds the time of the next batch."""
-        return "step_at" if self is BulkVerb.RUN_NOW else "run_at"
-
 
 class BulkOperation(models.Model):
     """A bulk operation, or one part of a large one. The first part says whether the operation is running."""
 
-    # A filter for the running operations, which have a time for their next batch in one of these two columns.
-    IS_RUNNING = Q(run_at__isnull=False) | Q(step_at__isnull=False)
+    IS_RUNNING = Q(run_at__isnull=False)
 
     bulk_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     form_key = AsciiField(
         max_length=64, db_comment="identifies the confirmation form, so that posting it twice is harmless"
     )
+    part = models.SmallIntegerField(db_default=0, db_comment="its number among the parts of the operation, from 0")
     verb = AsciiField(max_length=7, choices=BulkVerb.choices, db_comment="what is done to each task")
     actor = ExactTextField(max_length=150, db_comment="user who confirmed it")
     reason = models.CharField(max_length=1000, db_comment="the reason that the user gave")
@@ -65,7 +60,6 @@ class BulkOperation(models.Model):
     )
     decision = AsciiField(max_length=9, null=True, db_comment="RESOLVE: SUCCEEDED, FAILED or RETRY")
     run_at = InstantField(null=True, db_comment="when a node may run the next batch; NULL: stopped or completed")
-    step_at = InstantField(null=True, db_comment="used instead of run_at for RUN_NOW")
     # Batches run in the background with this user's rights. The next two columns are for a user who logged in through
     # a Django project, and not with an account on the server.
     run_by = ExactTextField(max_length=150, null=True, db_comment="user who started or resumed it, whose rights apply")
@@ -79,10 +73,11 @@ class BulkOperation(models.Model):
         db_table = "orbit_bulk_operation"
         indexes = [
             models.Index(fields=["run_at"], name="bulk_to_run"),
-            models.Index(fields=["step_at"], name="bulk_to_step"),
         ]
         constraints = [
-            models.UniqueConstraint(fields=["form_key"], name="bulk_form_key_unique"),
+            models.UniqueConstraint(fields=["form_key", "part"], name="bulk_part_unique"),
+            at_least("bulk_part_not_negative", "part", 0),
+            only_when("bulk_only_first_part_runs", "run_at", condition=Q(part=0)),
             is_member("bulk_verb_known", "verb", BulkVerb.values),
             at_least("bulk_selected_positive", "selected", 1),
             check(

@@ -9,9 +9,10 @@ from django.test import Client
 
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
+from tasks_app.states import REPLAYABLE
 from tests.admin.world import BOSS, TASKS, World, task, text, url
 from tests.support.admin.bulk import confirm, confirmation, drawn, finished, kept
 from tests.tasks_app.concurrency import together
@@ -248,3 +249,15 @@ def test_a_large_replay_leaves_out_a_task_that_was_dismissed_while_its_page_was_
     finished(operator, operator.post(page, form)["Location"])
 
     assert task(other.task_id).replayed_as and not task(dismissed.task_id).replayed_as
+
+
+@pytest.mark.each_engine
+def test_the_site_and_the_api_select_the_same_tasks_for_a_replay(world: World, operator):
+    principal, dismissed, undone = world.tenant.principal, world.failed(), world.retried()
+    replays.dismiss(principal, dismissed.task_id, revision=dismissed.revision, reason="no", actor=BOSS.actor)
+    replays.undo(principal, undone.task_id, actor=BOSS.actor)
+
+    assert "1 task is selected" in text(operator.get(confirmation(query="")))
+    criteria = bulk_replay.ReplayCriteria(world.tenant.queue_id, REPLAYABLE)
+    items = bulk_replay.replay_many(principal, criteria, key="k", is_over=lambda: False)
+    assert [item.source_task_id for item in items] == [undone.task_id]

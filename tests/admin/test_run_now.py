@@ -43,7 +43,8 @@ def test_workflows_and_tasks_that_failed_again_keep_waiting(world: World, operat
 
     page = text(finished(operator, operator.post(RETRIES, form)["Location"]))
 
-    assert "would only wait again" in page and f.sweep() == 1
+    assert f"1 of {1 if form_tasks_max == 1 else 2} made due" in page
+    assert "would only wait again" not in page and f.sweep() == 1
     assert f.claim_ids(world.tenant) == [f.id_of(retrying)]
 
 

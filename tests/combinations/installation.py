@@ -43,11 +43,8 @@ RETENTION_DAYS = 2
 
 # A run has one size for all of these, so that a few tasks reach the edges of batches.
 BATCH_SIZES = (
-    (
-        "tasks_app.domain.tasks.controls.bulk_cancellation",
-        "TRANSACTION_TASKS_MAX",
-        1,
-    ),  # module, constant, multiple of the size
+    # module, constant, multiple of the size
+    ("tasks_app.domain.tasks.controls.bulk_actions", "TRANSACTION_TASKS_MAX", 1),
     ("tasks_app.domain.tasks.controls.bulk_cancellation", "PAGE_TASKS_MAX", 2),
     ("tasks_app.domain.tasks.workflows.trees", "BATCH_TASKS_MAX", 1),
     ("tasks_app.domain.operators.bulk", "BATCH_MAX", 2),

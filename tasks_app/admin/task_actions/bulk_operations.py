@@ -43,7 +43,7 @@ DECISION_LABELS: Final = {"SUCCEEDED": _("Succeeded"), "FAILED": _("Failed"), "R
 # These calls put reasons that `bulk` stores in English into the catalog of translations.
 gettext_noop("the task had already finished")  # bulk.NOT_CANCELABLE
 gettext_noop("somebody dismissed or changed the task after it was selected")  # bulk.CHANGED
-gettext_noop("the task was resolved or changed after it was selected")  # bulk.NOT_AS_SELECTED
+gettext_noop("the task was resolved or changed after it was selected")  # bulk.CHANGED
 
 
 @admin.register(BulkOperation)
@@ -66,7 +66,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
     hidden_fields = (
         *("form_key", "selection", "results", "selected", "done", "refused"),
         *("cancel_requested", "children_canceled", "children", "left_out", "updated_at"),
-        *("decision", "run_at", "step_at", "run_by", "run_role", "run_application_id", "is_denied"),
+        *("decision", "run_at", "part", "run_by", "run_role", "run_application_id", "is_denied"),
     )
     panel_template = "orbit/bulk_panel.html"
 
@@ -104,10 +104,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         users who have signed in through the Django admin site of one of those applications.
         """
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
-        # `form_key` identifies the form that stored the operation. If there are several parts, each one's key ends in
-        # a separator and its number. So a first part has either no separator or the first number.
-        is_first_part = ~Q(form_key__contains=bulk.PART_SEPARATOR) | Q(form_key__endswith=bulk.FIRST_PART_SUFFIX)
-        rows = rows.filter(is_first_part).defer("selection", "results")
+        rows = rows.filter(part=0).defer("selection", "results")
         own_applications = application_ids(request)  # None if the operator is not restricted
         if own_applications is None:
             return rows
@@ -180,7 +177,7 @@ def _status(progress: bulk.Progress) -> str:
 
 def _is_unattended(progress: bulk.Progress) -> bool:
     """Returns whether the operation's next batch is overdue, which suggests that no server is running it."""
-    run_at = progress.next_step_at
+    run_at = progress.operation.run_at
     if run_at is None or not progress.remaining:
         return False
     return bool(run_at < to_datetime(database_now_us() - UNATTENDED_SECONDS * US_PER_SECOND))

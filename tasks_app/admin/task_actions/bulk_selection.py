@@ -37,7 +37,6 @@ from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
 from tasks_app.admin.task_actions.delayed_selection import (
-    IS_DELAYED,
     WITH_DELAYED,
     WITHOUT_DELAYED,
     delayed_summary,
@@ -50,14 +49,14 @@ from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.cancels import standing_cancels
 from tasks_app.domain.tasks.cancels.cancel_effects import caused_by_cancel
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
-from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND
-from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER
+from tasks_app.domain.tasks.controls import bulk_actions
+from tasks_app.domain.tasks.controls.run_now import IS_DELAYED
 from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
 from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import BulkVerb, Child, Handler, Queue, Task
-from tasks_app.states import REPLAYABLE, RetryMode, Steps, TaskState
+from tasks_app.states import RetryMode, Steps, TaskState
 
 FORM_TASKS_MAX: Final = 5000  # the most task IDs that a form carries
 FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
@@ -71,6 +70,12 @@ _VERBS: Final = {
     "cancel": BulkVerb.CANCEL,
     WITHOUT_DELAYED: BulkVerb.RUN_NOW,
     WITH_DELAYED: BulkVerb.RUN_NOW,
+}
+_ACTIONS: Final[dict[BulkVerb, type[bulk_actions.Verb]]] = {
+    BulkVerb.REPLAY: bulk_actions.Replay,
+    BulkVerb.DISMISS: bulk_actions.Dismiss,
+    BulkVerb.CANCEL: bulk_actions.Cancel,
+    BulkVerb.RUN_NOW: bulk_actions.RunNow,
 }
 _CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
@@ -225,44 +230,36 @@ class BulkSelectionPages(OrbitModelAdmin):
         form = BulkForm(initial={"drawn": signing.dumps(selection, salt=_salt(request), compress=True)}, verb=verb)
         return self._confirmation(request, listing, form, selection)
 
-    def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
+    def _eligible(
+        self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb, *, with_delayed: bool = False
+    ) -> QuerySet[Task]:
         """Returns the listed tasks that the action applies to.
 
         Each case filters by namespace or queue, so that the query can use an index that begins with that column.
         """
-        states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
+        action = _ACTIONS[verb]
         # `candidates` is set if the list is filtered by a tag that many tasks have. Often only a few of those tasks are
-        # in `states`. `in_states` then names their IDs, which makes the query faster without changing its result.
-        in_states = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
-        listed_tasks = listing.queryset.filter(in_states).order_by()
+        # in the states. `in_states` then names their IDs, which makes the query faster without changing its result.
+        in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
+        tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
         # If the list shows the dead letters, a replay uses their index too, as a dismissal always does.
         replays_dead_letters = verb is BulkVerb.REPLAY and bool(request.GET.get("attention"))
         if verb is BulkVerb.DISMISS or replays_dead_letters:
-            # "DEAD" marks the dead letters: failed tasks that were neither replayed nor dismissed.
-            return listed_tasks.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
-        if verb is BulkVerb.RUN_NOW:
-            scheduled = _scheduled(request, listing).filter(in_states)
-            return scheduled if includes_delayed(request) else scheduled.exclude(IS_DELAYED)
-        queue_ids = _queue_ids(request)
-        if verb is BulkVerb.CANCEL:
-            return listed_tasks.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
-        # Replaying superseded tasks would run every call of a debounce group.
-        return listed_tasks.filter(
-            queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as=None, superseded_by=None
-        )
+            return tasks.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
+        if verb is BulkVerb.RUN_NOW and not (with_delayed or includes_delayed(request)):
+            tasks = tasks.exclude(IS_DELAYED)
+        return tasks.filter(queue_id__in=_queue_ids(request), state__in=sorted(action.STATES))
 
     def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
         """Returns the tasks of a selection that is stored as a filter.
 
-        It excludes those that were submitted, or that ran, finished or were dismissed, after the page was rendered.
+        It excludes those that were submitted, or that ran or finished, after the page was rendered.
         """
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
         # A cancel covers the tasks that existed then, "Run now" those that have not changed since, and a replay or a
         # dismissal those that had finished.
         column = {BulkVerb.CANCEL: "created_at", BulkVerb.RUN_NOW: "updated_at"}.get(verb, "finished_at")
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
-        if verb is BulkVerb.REPLAY:
-            tasks = tasks.exclude(dismissed_at__gt=rendered_at)
         # A search tries its term as an ID, then as a handler, and so on, until one of these modes finds something. If
         # another mode applies now than when the page was rendered, the operator has not seen its matches.
         return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
@@ -326,7 +323,8 @@ class BulkSelectionPages(OrbitModelAdmin):
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
         if form.verb is BulkVerb.RUN_NOW:
-            context["delayed"] = delayed_summary(request, _scheduled(request, listing), groups_max=GROUPS_SHOWN_MAX)
+            scheduled = self._eligible(request, listing, form.verb, with_delayed=True)
+            context["delayed"] = delayed_summary(request, scheduled, groups_max=GROUPS_SHOWN_MAX)
         return self.render(request, "select.html", TITLES[form.verb], **context)
 
 
@@ -400,14 +398,6 @@ def _salt(request: HttpRequest) -> str:
     It differs on the page that includes delayed tasks, so that a form that left them out cannot confirm them.
     """
     return f"{SALT}.delayed" if includes_delayed(request) else SALT
-
-
-def _scheduled(request: HttpRequest, listing: KeysetChangeList) -> QuerySet[Task]:
-    """Returns the listed SCHEDULED tasks, without placeholders and those that wait for their sequence."""
-    listed: QuerySet[Task] = listing.queryset.order_by()
-    return listed.filter(queue_id__in=_queue_ids(request), state=TaskState.SCHEDULED).exclude(
-        IS_PLACEHOLDER | IS_BEHIND
-    )
 
 
 def _queue_ids(request: HttpRequest) -> list[str]:

@@ -7,17 +7,17 @@ The page has two URLs. One leaves delayed tasks out, and the other includes them
 
 from typing import Any, Final
 
-from django.db.models import Count, Max, Min, Q, QuerySet
+from django.db.models import Count, Max, Min, QuerySet
 from django.http import HttpRequest
 from django.urls import reverse
 
 from tasks_app.admin.display.columns import relative_time
+from tasks_app.domain.tasks.controls.run_now import IS_DELAYED
 from tasks_app.models import Task
 
 # The last part of each of the two URLs.
 WITHOUT_DELAYED: Final = "run-now"
 WITH_DELAYED: Final = "run-now-with-delayed"
-IS_DELAYED: Final = Q(attempts=0)  # valid only in a query that is already limited to SCHEDULED tasks
 
 
 def includes_delayed(request: HttpRequest) -> bool:

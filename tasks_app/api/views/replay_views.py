@@ -16,8 +16,8 @@ from tasks_app.api.responses.documents import batch_document
 from tasks_app.api.views.cancel_views import name_filter
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.controls.replays import ReplayCriteria
+from tasks_app.domain.tasks.controls import bulk_replay, replays
+from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria
 from tasks_app.errors import InvalidArgument
 from tasks_app.states import REPLAYABLE, Action, TaskState
 from tasks_app.wire.json_fields import Fields, read_string
@@ -79,7 +79,7 @@ class TasksReplay(TaskEndpoint):
         key, criteria = self.idempotency_key(), _selection(self.fields())
         # `is_over()` becomes true when the request's time is up or its client has disconnected.
         with self.batch_budget() as is_over:
-            items = replays.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
+            items = bulk_replay.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
         sources = [item.source_task_id for item in items]
         return self.respond(batch_document([item.result for item in items], "source_task_id", sources))
 

@@ -17,7 +17,7 @@ from tasks_app.api.views.cancel_views import name_filter
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import TaskEndpoint
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks.controls import run_now
+from tasks_app.domain.tasks.controls import bulk_actions, run_now
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields
@@ -71,8 +71,9 @@ class TasksRunNow(Endpoint):
         revisions_by_id, position = run_now.select_page(self.principal, criteria, as_of=as_of, after=after)
         made_due = 0
         if not is_dry_run:
-            refusals_by_id = run_now.run_many_now(self.principal, revisions_by_id, reason=reason, actor=self.actor)
-            made_due = sum(refusal is None for refusal in refusals_by_id.values())
+            verb = bulk_actions.RunNow(self.actor, reason)
+            report = bulk_actions.run(self.principal, verb, revisions_by_id, is_over=lambda: False).complete()
+            made_due = sum(result is None for result in report.results.values())
         return self.respond(
             {
                 "matched": len(revisions_by_id),

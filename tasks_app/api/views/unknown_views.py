@@ -10,11 +10,12 @@ from rest_framework.request import Request
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Parameter, Returns, operation
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.responses.documents import Document
+from tasks_app.domain.tasks.controls import bulk_actions
 from tasks_app.domain.tasks.unknown import bulk_reconciliation, incidents
 from tasks_app.domain.tasks.unknown.incidents import UnknownTask
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants import queues
-from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, RevisionConflict
+from tasks_app.errors import InvalidArgument, OrbitError
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields, read_object
@@ -81,21 +82,16 @@ class TasksReconcile(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         revisions, decision, reason = _revisions(fields), _decision(fields), reason_of(fields) or ""
-        resolved: list[str] = []
-        skipped: list[Document] = []
-        ends_at = time.monotonic() + WORK_SECONDS
-        for task_id, revision in revisions.items():
-            try:
-                bulk_reconciliation.resolve(
-                    self.principal, task_id, decision, revision=revision, reason=reason, actor=self.actor
-                )
-            except (NotFound, PermissionDenied, FailedPrecondition, RevisionConflict) as error:
-                skipped.append({"task_id": task_id, "code": error.code, "message": error.message})
-            else:
-                resolved.append(task_id)
-            if time.monotonic() >= ends_at:
-                break
-        remaining = list(revisions)[len(resolved) + len(skipped) :]
+        verb, ends_at = bulk_actions.Reconcile(self.actor, reason, decision), time.monotonic() + WORK_SECONDS
+        report = bulk_actions.run(self.principal, verb, revisions, is_over=lambda: time.monotonic() >= ends_at)
+        results = report.complete().results
+        resolved = [task_id for task_id, result in results.items() if result is None]
+        skipped = [
+            {"task_id": task_id, "code": result.code, "message": result.message}
+            for task_id, result in results.items()
+            if isinstance(result, OrbitError)
+        ]
+        remaining = list(revisions)[len(results) :]
         return self.respond({"resolved": resolved, "skipped": skipped, "remaining": remaining})
 
 

@@ -7,30 +7,26 @@ An operator can select more tasks than one request could handle, so the work run
    to the tasks that have no result yet, and stores their results batch by batch.
 3. The admin site reads `get` and `results_of`, and can `stop` and `resume` the operation.
 
-Each replay has its own idempotency key, and the other actions are idempotent, so nothing is done twice if a step
-crashes before storing a result. A task whose revision has changed since it was selected is skipped, except by a
+`bulk_actions.py` applies the action. A task whose revision has changed since it was selected is skipped, except by a
 cancellation.
 
 A large selection is stored in several rows, called *parts*, so that storing a batch never rewrites all results. The
-parts' keys are `key`, `key:0001`, `key:0002` and so on. The first part gives the operation its ID. It also has the time
-of the next step, in the column that `verb.step_column` names. That time is NULL once the operation is stopped or
-complete.
+first part gives the operation its ID. It also has the time of the next step, `run_at`, which is NULL once the operation
+is stopped or complete.
 """
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Expression, F, Q
+from django.db.models import Expression, F
 from django.db.models.functions import Greatest
 
 from tasks_app import ids
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import (
-    UNAVAILABLE_ERRORS,
     Tx,
     reading,
     run_idempotent_transaction,
@@ -40,18 +36,19 @@ from tasks_app.databases.transactions import (
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
-from tasks_app.domain.tasks.controls import replays, run_now
+from tasks_app.domain.tasks.controls import bulk_actions
+from tasks_app.domain.tasks.controls.bulk_actions import IsOver
 from tasks_app.domain.tasks.queries.replay_order import children_first
+from tasks_app.domain.tasks.submission.submission import Receipt
 from tasks_app.domain.tasks.unknown import bulk_reconciliation
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
-from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope, cancel_tasks
-from tasks_app.domain.tenants.credentials import Principal, operator_of
+from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
+from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.errors import (
     IdempotencyConflict,
     InvalidArgument,
     OrbitError,
     RevisionConflict,
-    Unavailable,
     first_or_not_found,
 )
 from tasks_app.instants import to_datetime
@@ -60,8 +57,6 @@ from tasks_app.models import BulkOperation, BulkVerb, Task
 SELECTED_MAX: Final = 100_000
 PART_MAX: Final = 5000  # tasks in one part
 BATCH_MAX: Final = 50  # results are stored after at most this many tasks
-PART_SEPARATOR: Final = ":"
-FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"  # 1.8.0 to 1.10.0 stored it on the first part of a RUN_NOW.
 RIGHTS: Final = {
     BulkVerb.REPLAY: Right.REPLAY_MANY,
     BulkVerb.DISMISS: Right.DISMISS_MANY,
@@ -69,11 +64,17 @@ RIGHTS: Final = {
     BulkVerb.RESOLVE: Right.RECONCILE,
     BulkVerb.RUN_NOW: Right.RUN_NOW_MANY,
 }
-DECISIONS: Final = (Decision.SUCCEEDED.value, Decision.FAILED.value, Decision.RETRY.value)
+DECISIONS: Final = [decision.value for decision in bulk_reconciliation.DECISIONS]
 CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
 NOT_CANCELABLE: Final = "the task had already finished"
-CHANGED: Final = "somebody dismissed or changed the task after it was selected"
-NOT_AS_SELECTED: Final = "the task was resolved or changed after it was selected"
+# Why a task was skipped whose revision had changed, by verb.
+CHANGED: Final = {
+    BulkVerb.REPLAY: "somebody dismissed or changed the task after it was selected",
+    BulkVerb.DISMISS: "somebody dismissed or changed the task after it was selected",
+    BulkVerb.RESOLVE: "the task was resolved or changed after it was selected",
+    BulkVerb.RUN_NOW: "the task has run or changed since it was selected",
+}
+_NOT_FINAL: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
 
 
 class Result(NamedTuple):
@@ -114,14 +115,8 @@ class Progress:
         return self.selected - self.done - self.refused
 
     @property
-    def next_step_at(self) -> datetime | None:
-        """The time of the next step. It is in `step_at` for RUN_NOW, and in `run_at` for the other verbs."""
-        at: datetime | None = self.operation.run_at or self.operation.step_at
-        return at
-
-    @property
     def is_running(self) -> bool:
-        return self.next_step_at is not None and self.remaining > 0
+        return self.operation.run_at is not None and self.remaining > 0
 
     @property
     def cancel_requested(self) -> int:
@@ -167,13 +162,11 @@ def confirm(
     if verb is BulkVerb.REPLAY:
         # A workflow's selected children are replayed before the workflow itself.
         with reading() as tx:
-            ordered_ids = children_first(
-                tx, ordered_ids
-            )  # The unselected descendants that this adds are dropped below.
+            ordered_ids = children_first(tx, ordered_ids)  # It adds unselected descendants, which are dropped below.
     items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered_ids if task_id in namespaces]
 
     def run(tx: Tx) -> str:
-        earlier = BulkOperation.objects.filter(form_key__in=[key, key + FIRST_PART_SUFFIX]).first()
+        earlier = BulkOperation.objects.filter(form_key=key, part=0).first()
         if earlier is not None:
             if any(getattr(earlier, name) != value for name, value in request_columns.items()):
                 raise IdempotencyConflict(
@@ -183,13 +176,13 @@ def confirm(
         if not items:
             raise InvalidArgument.field("selection", "none of the tasks exists any more")
         bulk_id = _create_parts(tx, key, items, left_out=left_out, **request_columns)
-        BulkOperation.objects.filter(pk=bulk_id).update(**{verb.step_column: tx.now_us}, **_operator_columns(operator))
+        BulkOperation.objects.filter(pk=bulk_id).update(run_at=tx.now_us, **_operator_columns(operator))
         data = {"selected": len(items), **options, "left_out": left_out}
         audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", bulk_id, reason=reason, data=data)
         return bulk_id
 
     # The same form may be sent twice at once.
-    return run_insert_transaction(run, unique="bulk_form_key_unique", on_unknown=lambda: run_transaction(run))
+    return run_insert_transaction(run, unique="bulk_part_unique", on_unknown=lambda: run_transaction(run))
 
 
 def _operator_columns(operator: Operator) -> dict[str, str | None]:
@@ -201,16 +194,14 @@ def _operator_columns(operator: Operator) -> dict[str, str | None]:
 
 
 def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
-    """Stores the selection in rows of up to `PART_MAX` tasks, and returns the ID of the first.
-
-    The key of each later part ends in its number.
-    """
+    """Stores the selection in rows of up to `PART_MAX` tasks, and returns the ID of the first."""
     now, part_ids = to_datetime(tx.now_us), []
     for number, start in enumerate(range(0, len(items), PART_MAX)):
         selection = items[start : start + PART_MAX]
         part = BulkOperation.objects.create(
             bulk_id=ids.new_id(tx.now_us),
-            form_key=f"{key}{PART_SEPARATOR}{number:04}" if number else key,
+            form_key=key,
+            part=number,
             selection=json.dumps(selection),
             results="{}",
             selected=len(selection),
@@ -226,7 +217,7 @@ def stop(operator: Operator, bulk_id: str) -> None:
     """Stops a running operation after its current step. Raises the same errors as `get`."""
 
     def run(tx: Tx) -> None:
-        if BulkOperation.objects.filter(BulkOperation.IS_RUNNING, pk=bulk_id).update(run_at=None, step_at=None):
+        if BulkOperation.objects.filter(BulkOperation.IS_RUNNING, pk=bulk_id).update(run_at=None):
             audit.write(tx, operator.actor, "bulk.stop", "bulk", bulk_id)
 
     if get(operator, bulk_id).remaining:
@@ -236,11 +227,10 @@ def stop(operator: Operator, bulk_id: str) -> None:
 def resume(operator: Operator, bulk_id: str) -> None:
     """Continues a stopped operation in this operator's name. Raises the same errors as `get`."""
     progress = get(operator, bulk_id)
-    column = BulkVerb(progress.operation.verb).step_column
 
     def run(tx: Tx) -> None:
         stopped = BulkOperation.objects.filter(~BulkOperation.IS_RUNNING, pk=bulk_id)
-        if stopped.update(is_denied=False, **{column: tx.now_us}, **_operator_columns(operator)):
+        if stopped.update(is_denied=False, run_at=tx.now_us, **_operator_columns(operator)):
             audit.write(tx, operator.actor, "bulk.resume", "bulk", bulk_id)
 
     if progress.remaining:
@@ -267,11 +257,10 @@ def get(operator: Operator, bulk_id: str) -> Progress:
 
 
 def progress_of(form_key: str) -> Progress:
-    """Finds an operation by the key of any of its parts. Selections and results are loaded only on access."""
-    key = form_key.partition(PART_SEPARATOR)[0]
-    later_parts = Q(form_key__range=(f"{key}{PART_SEPARATOR}0000", f"{key}{PART_SEPARATOR}9999"))
-    parts = BulkOperation.objects.filter(Q(form_key=key) | later_parts).defer("selection", "results")
-    return Progress(sorted(parts, key=lambda part: part.form_key))
+    """Finds an operation by the key of its form. Selections and results are loaded only on access."""
+    return Progress(
+        list(BulkOperation.objects.filter(form_key=form_key).defer("selection", "results").order_by("part"))
+    )
 
 
 def _require_own(operator: Operator, namespace_ids: Iterable[str]) -> None:
@@ -301,7 +290,7 @@ def results_of(
     return dict(page[:limit])
 
 
-def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Progress:
+def run(operator: Operator, bulk_id: str, *, is_over: IsOver) -> Progress:
     """Applies the action to the remaining tasks, in order, until `is_over`. Raises the same errors as `get`.
 
     `is_over()` says that the step's time is used up. A rejection is stored as the result of its task. If the database
@@ -314,16 +303,15 @@ def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Pro
         if not is_first_pass_complete:
             return progress_of(form_key)
     for part, namespace_id, items in _remaining_batches(progress_of(form_key)):
-        # `get` has checked the operator's permission, so the action runs with full access to the namespace.
-        results, descendants = _apply_to_batch(part, operator_of(namespace_id), items, operator.actor, is_over)
-        if results or descendants:
-            _store(part.bulk_id, results, descendants)
+        results, cancellations = _apply(part, namespace_id, items, operator.actor, is_over, is_final=True)
+        if results or cancellations.descendants:
+            _store(part.bulk_id, results, cancellations.descendants)
         if len(results) < len(items):  # The time is up, or the database is unavailable.
             break
     return progress_of(form_key)
 
 
-def _make_first_pass(progress: Progress, actor: Actor, is_over: Callable[[], bool]) -> bool:
+def _make_first_pass(progress: Progress, actor: Actor, is_over: IsOver) -> bool:
     """Continues the first pass of a cancellation, and returns whether that pass is complete.
 
     Canceling one task can let another start, such as the next task of a sequence. That other task may be selected too,
@@ -335,12 +323,12 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: Callable[[], boo
             continue
         position = part.first_pass  # how many of the part's tasks the first pass has handled
         for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
-            cancellations = _cancel_batch(part, operator_of(namespace_id), items, actor, is_over, is_final=False)
+            results, cancellations = _apply(part, namespace_id, items, actor, is_over, is_final=False)
             # The batch can stop early. `leading` returns the tasks before the first one that it has not handled.
             handled = len(cancellations.leading([item.task_id for item in items]))
             position += handled
             if cancellations.outcomes:
-                _store(part.bulk_id, _results_of_cancel(cancellations), cancellations.descendants, first_pass=position)
+                _store(part.bulk_id, results, cancellations.descendants, first_pass=position)
             if handled < len(items):
                 return False
     return True
@@ -369,100 +357,47 @@ def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, list[_Item]]]:
             yield namespace_id, own[start : start + BATCH_MAX]
 
 
-def _apply_to_batch(
-    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> tuple[dict[str, Result], int]:
-    """Applies the part's action. Returns the results by task ID, and the number of descendants that were canceled.
-
-    Tasks that were not tried, because the time is up or the database is unavailable, have no result.
-    """
-    if part.verb == BulkVerb.CANCEL:
-        cancellations = _cancel_batch(part, principal, items, actor, is_over, is_final=True)
-        return _results_of_cancel(cancellations), cancellations.descendants
-    if part.verb == BulkVerb.RUN_NOW:
-        return _run_now(part, principal, items, actor, is_over), 0
-    return _apply_one_by_one(part, principal, items, actor, is_over), 0
+def _apply(
+    part: BulkOperation, namespace_id: str, items: Sequence[_Item], actor: Actor, is_over: IsOver, *, is_final: bool
+) -> tuple[dict[str, Result], Cancellations]:
+    """Applies the part's action, and returns the final results by task ID. `is_final` is False in a first pass."""
+    selection = {} if is_over() else {item.task_id: item.revision for item in items}
+    # `get` has checked the operator's permission, so the action runs with full access to the namespace.
+    report = bulk_actions.run(operator_of(namespace_id), _verb(part, actor, is_final), selection, is_over=is_over)
+    if not report.is_outage:
+        report.complete()
+    final = {task_id: result for task_id, result in report.results.items() if result not in _NOT_FINAL}
+    return {task_id: _stored(part, result) for task_id, result in final.items()}, report.cancellations
 
 
-def _apply_one_by_one(
-    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> dict[str, Result]:
-    """Dismisses, resolves or replays the tasks, and returns their results."""
-    results: dict[str, Result] = {}
-    for task_id, _, revision in items:
-        if is_over():
-            break
-        try:
-            if part.verb == BulkVerb.DISMISS:
-                replays.dismiss(principal, task_id, revision=revision, reason=part.reason, actor=actor)
-                results[task_id] = Result(True, "")
-            elif part.verb == BulkVerb.RESOLVE:
-                bulk_reconciliation.resolve(
-                    principal, task_id, Decision(part.decision), revision=revision, reason=part.reason, actor=actor
-                )
-                results[task_id] = Result(True, "")
-            else:
-                key = f"{part.bulk_id}-{task_id}"
-                receipt = replays.replay(
-                    principal,
-                    task_id,
-                    key=key,
-                    priority=part.priority,
-                    revision=revision,
-                    reason=part.reason,
-                    actor=actor,
-                )
-                results[task_id] = Result(True, receipt.task_id)
-        except (Unavailable, *UNAVAILABLE_ERRORS):
-            break
-        except RevisionConflict:
-            results[task_id] = Result(False, NOT_AS_SELECTED if part.verb == BulkVerb.RESOLVE else CHANGED)
-        except OrbitError as error:
-            results[task_id] = Result(False, error.message)
-    return results
+def _verb(part: BulkOperation, actor: Actor, is_final: bool) -> bulk_actions.Verb:
+    match BulkVerb(part.verb):
+        case BulkVerb.CANCEL:
+            scope = Scope.TREE if part.children else Scope.TASK
+            return bulk_actions.Cancel(Cancel(actor, part.reason, scope, is_final=is_final))
+        case BulkVerb.REPLAY:
+            return bulk_actions.Replay(actor, part.reason, f"{part.bulk_id}-", part.priority)
+        case BulkVerb.RUN_NOW:
+            return bulk_actions.RunNow(actor, part.reason)
+        case BulkVerb.DISMISS:
+            return bulk_actions.Dismiss(actor, part.reason)
+        case BulkVerb.RESOLVE:
+            return bulk_actions.Reconcile(actor, part.reason, Decision(part.decision))
 
 
-def _cancel_batch(
-    part: BulkOperation,
-    principal: Principal,
-    items: Sequence[_Item],
-    actor: Actor,
-    is_over: Callable[[], bool],
-    *,
-    is_final: bool,
-) -> Cancellations:
-    """Cancels the tasks. `is_final` is False in the first pass. The result is empty if nothing could be done."""
-    if is_over():
-        return Cancellations()
-    scope = Scope.TREE if part.children else Scope.TASK
-    cancel = Cancel(actor, part.reason, scope, is_final=is_final)
-    try:
-        return cancel_tasks(principal, {item.task_id: cancel for item in items}, is_over=is_over)
-    except (Unavailable, *UNAVAILABLE_ERRORS):
-        return Cancellations()
-
-
-def _results_of_cancel(cancellations: Cancellations) -> dict[str, Result]:
-    results = {
-        Outcome.CANCELED: Result(True, ""),
-        Outcome.REQUESTED: Result(True, CANCEL_REQUESTED),
-        Outcome.SKIPPED: Result(False, NOT_CANCELABLE),
-    }
-    return {task_id: results[outcome] for task_id, outcome in cancellations.outcomes.items() if outcome in results}
-
-
-def _run_now(
-    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> dict[str, Result]:
-    if is_over():
-        return {}
-    revisions = {item.task_id: item.revision for item in items}
-    try:
-        refusals = run_now.run_many_now(principal, revisions, reason=part.reason, actor=actor)
-    except (Unavailable, *UNAVAILABLE_ERRORS):
-        return {}
-    # Each task has the reason why it was refused, or None if it was not.
-    return {task_id: Result(refusal is None, refusal or "") for task_id, refusal in refusals.items()}
+def _stored(part: BulkOperation, result: bulk_actions.Result) -> Result:
+    match result:
+        case RevisionConflict():
+            return Result(False, CHANGED[BulkVerb(part.verb)])
+        case OrbitError():
+            return Result(False, result.message)
+        case Outcome.SKIPPED:
+            return Result(False, NOT_CANCELABLE)
+        case Outcome.REQUESTED:
+            return Result(True, CANCEL_REQUESTED)
+        case Receipt():
+            return Result(True, result.task_id)
+    return Result(True, "")
 
 
 def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pass: int = 0) -> None:

@@ -1,7 +1,6 @@
 """Runs bulk operations in short steps, taking turns among them.
 
-An operation's *step column* has the time of its next step, and is NULL once it is stopped or complete. That column is
-`step_at` for RUN_NOW, and `run_at` for the other verbs.
+An operation's `run_at` is the time of its next step, and is NULL once it is stopped or complete.
 
 A server leases an operation for one step by moving that time ahead. If the server dies, another continues when the
 lease ends. At the end of its step, the server updates the row only if the column still has the time that it set. So a
@@ -12,7 +11,6 @@ import time
 from typing import Final
 
 from django.db.models import QuerySet
-from django.db.models.functions import Coalesce
 
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain import audit
@@ -21,7 +19,7 @@ from tasks_app.domain.operators.project_users import project_operator
 from tasks_app.domain.operators.rights import current_operator
 from tasks_app.errors import NotFound, PermissionDenied
 from tasks_app.instants import US_PER_SECOND, to_datetime
-from tasks_app.models import BulkOperation, BulkVerb
+from tasks_app.models import BulkOperation
 
 STEP_SECONDS: Final = 1.0  # also how long a stop or a withdrawn permission takes to have an effect
 LEASE_SECONDS: Final = 30
@@ -29,13 +27,12 @@ LEASE_SECONDS: Final = 30
 
 def step() -> bool:
     """Works on the operation that has waited longest. Returns whether there may be more to do at once."""
-    running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING).order_by(Coalesce("run_at", "step_at"))
-    first = running.values_list("bulk_id", "verb", "run_by", "run_role", "run_application_id").first()
+    running = BulkOperation.objects.filter(BulkOperation.IS_RUNNING).order_by("run_at")
+    first = running.values_list("bulk_id", "run_by", "run_role", "run_application_id").first()
     if first is None:
         return False
-    bulk_id, verb, user_name, role, application_id = (value or "" for value in first)  # NULL becomes "".
-    column = BulkVerb(verb).step_column
-    leased_rows = run_transaction(lambda tx: _lease(tx, bulk_id, user_name, column))
+    bulk_id, user_name, role, application_id = (value or "" for value in first)  # NULL becomes "".
+    leased_rows = run_transaction(lambda tx: _lease(tx, bulk_id, user_name))
     if leased_rows is None:
         return False
     # The user's permissions are read again for each step. Only a Django project's user has a role.
@@ -49,20 +46,20 @@ def step() -> bool:
     # A step ends early with tasks left only if the database is unavailable. The caller should then pause.
     was_interrupted = remaining > 0 and time.monotonic() < until
     # End the lease. If tasks remain, the next step is due now, behind the operations that have waited longer.
-    run_idempotent_transaction(lambda tx: leased_rows.update(**{column: tx.now_us if remaining else None}))
+    run_idempotent_transaction(lambda tx: leased_rows.update(run_at=tx.now_us if remaining else None))
     return not was_interrupted
 
 
-def _lease(tx: Tx, bulk_id: str, user_name: str, column: str) -> QuerySet[BulkOperation] | None:
+def _lease(tx: Tx, bulk_id: str, user_name: str) -> QuerySet[BulkOperation] | None:
     """Returns a query that matches the operation while this lease holds, or None if the operation is taken."""
     operation = BulkOperation.objects.filter(pk=bulk_id, run_by=user_name)
     lease_until = to_datetime(tx.now_us + LEASE_SECONDS * US_PER_SECOND)
-    is_ours = operation.filter(**{f"{column}__lte": to_datetime(tx.now_us)}).update(**{column: lease_until})
-    return operation.filter(**{column: lease_until}) if is_ours else None
+    is_ours = operation.filter(run_at__lte=to_datetime(tx.now_us)).update(run_at=lease_until)
+    return operation.filter(run_at=lease_until) if is_ours else None
 
 
 def _deny(tx: Tx, leased: QuerySet[BulkOperation], bulk_id: str, user_name: str) -> None:
     """Stops the operation because its user may no longer run it, unless the lease has been lost."""
-    if leased.update(run_at=None, step_at=None, is_denied=True):
+    if leased.update(run_at=None, is_denied=True):
         reason = f"{user_name} does not have permission for this operation"
         audit.write(tx, audit.SYSTEM, "bulk.stop", "bulk", bulk_id, reason=reason)

@@ -78,7 +78,7 @@ def recover(
         _pause_queues()
         time.sleep(CHECK_SECONDS)  # A server that was left running notices the recovery within this time.
         # Clearing the time of their next step stops the bulk operations.
-        run_idempotent_transaction(lambda tx: running_operations.update(run_at=None, step_at=None))
+        run_idempotent_transaction(lambda tx: running_operations.update(run_at=None))
     report.kept = kept_tasks.recover(period, dry_run=dry_run)
     report.scheduled, schedule_failures = schedules.recover(period, dry_run=dry_run)
     report.lost, entry_failures = lost_tasks.recover(period, lost, dry_run=dry_run)

@@ -92,7 +92,7 @@ VALID: dict[type[models.Model], Row] = {
     orbit.FeedPruning: {"namespace_id": an_id(2), "kind": "EVENT", "queue_id": an_id(3)},
     orbit.BulkOperation: {
         "bulk_id": an_id(13), "form_key": "key", "verb": "REPLAY", "actor": "ana", "reason": "r", "selection": "[]",
-        "results": "{}", "selected": 2, "created_at": AT, "updated_at": AT,
+        "results": "{}", "selected": 2, "part": 0, "created_at": AT, "updated_at": AT,
     },
     orbit.HandlerPause: {"namespace_id": an_id(2), "handler": "h", "reason": "r", "paused_at": AT},
     orbit.TaskLog: {"attempt_id": an_id(6), "content": "a line\n", "written_at": AT},

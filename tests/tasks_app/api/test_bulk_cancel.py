@@ -7,7 +7,7 @@ import pytest
 from tasks_app.api.views import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks.controls import bulk_cancellation
+from tasks_app.domain.tasks.controls import bulk_actions, bulk_cancellation
 from tasks_app.domain.tasks.queries import id_search
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.workflows import children, trees
@@ -107,7 +107,7 @@ def test_the_cursor_covers_every_match_and_no_later_task(tenant: Tenant, monkeyp
 
 def test_a_request_that_runs_out_of_time_continues_where_it_stopped(caller: Caller, tenant: Tenant, monkeypatch):
     monkeypatch.setattr(cancel_views, "WORK_SECONDS", 0)
-    monkeypatch.setattr(bulk_cancellation, "TRANSACTION_TASKS_MAX", 2)
+    monkeypatch.setattr(bulk_actions, "TRANSACTION_TASKS_MAX", 2)
     task_ids = f.submit_many(tenant, 5)
     assert [page["canceled"] for page in all_pages(caller, all=True)] == [2, 2, 1]
     assert canceled() == set(task_ids)

@@ -7,7 +7,7 @@ import pytest
 
 from tasks_app.domain.alerts import sending
 from tasks_app.domain.reports import attention
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls import bulk_replay
 from tasks_app.domain.tasks.queries import event_feed, task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tests.support.domain.query_costs import rows_by_packet
@@ -73,7 +73,7 @@ def test_a_burst_of_failures_is_found_without_reading_older_tasks(tenant, monkey
         lambda: attention.tasks_needing_attention("DEAD").count,
         lambda: attention.dead_groups()[0],
         lambda: sending._namespaces_with("DEAD"),
-        lambda: replays._select(tenant.principal, replays.ReplayCriteria(tenant.queue_id, limit=PAGE)),
+        lambda: bulk_replay._select(tenant.principal, bulk_replay.ReplayCriteria(tenant.queue_id, limit=PAGE)),
     )
 
     assert found == []

@@ -155,6 +155,8 @@ BROKEN: dict[str, list[Row]] = {
     "event_revision_positive": [{"revision": 0}],
     "audit_actor_kind_known": [{"actor_kind": "GHOST"}],
     "bulk_verb_known": [{"verb": "DELETE"}],
+    "bulk_part_not_negative": [{"part": -1}],
+    "bulk_only_first_part_runs": [{"part": 1, "run_at": 1}],
     "bulk_selected_positive": [{"selected": 0}],
     "bulk_results_within_selection": [{"done": 2, "refused": 1}, {"done": -1}, {"refused": -1}],
     "plan_revision_positive": [{"revision": 0}],

@@ -5,10 +5,10 @@ canceled could then run. So a cancel makes two passes over the matches (docs/int
 *defers* the tasks whose end would let another start, and the second cancels those.
 
 Each request handles one page, and stops early once `is_over()` says that its time has run out. The client's cursor has
-a `Position`, which says where in which pass to continue. `workflows/trees.py` cancels the tasks of a page.
+a `Position`, which says where in which pass to continue. `bulk_actions.py` cancels the tasks of a page.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -21,10 +21,10 @@ from tasks_app.domain.tasks.cancels import merged_calls, standing_cancels
 from tasks_app.domain.tasks.cancels.cancel_effects import caused_by_cancel
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
 from tasks_app.domain.tasks.cancels.merged_calls import Calls
+from tasks_app.domain.tasks.controls import bulk_actions
 from tasks_app.domain.tasks.queries import reads, task_lists
 from tasks_app.domain.tasks.queries.replay_order import in_batches
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
-from tasks_app.domain.tasks.workflows import trees
 from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
@@ -34,7 +34,6 @@ from tasks_app.states import EventType, TaskState
 
 PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
-TRANSACTION_TASKS_MAX: Final = 50
 # The first pass reports no result for these tasks, because the second finds them again. UNFINISHED means that the time
 # ran out.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
@@ -144,14 +143,8 @@ def _cancel_next(
     spared: set[str] = set()
     if wanted.parent_task_id is None:
         spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
-    outcome_if_spared = Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED
-    done = Cancellations()
-    for batch in in_batches(task_ids, TRANSACTION_TASKS_MAX):
-        done.outcomes |= dict.fromkeys(spared.intersection(batch), outcome_if_spared)
-        cancels = {task_id: cancel for task_id in batch if task_id not in spared}
-        done.update(trees.cancel_tasks(principal, cancels, is_over=is_over))
-        if is_over():
-            break
+    done = _cancel(principal, [task_id for task_id in task_ids if task_id not in spared], cancel, is_over)
+    done.outcomes |= dict.fromkeys(spared, Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED)
     handled = done.leading(task_ids)  # the tasks before the first one that is unfinished or was not reached
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
@@ -160,6 +153,13 @@ def _cancel_next(
         if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):
             done.outcomes[task_id] = Outcome.UNFINISHED
     return done, start._replace(after=handled[-1] if handled else start.after)
+
+
+def _cancel(
+    principal: Principal, task_ids: Sequence[str], cancel: Cancel, is_over: Callable[[], bool] = lambda: False
+) -> Cancellations:
+    report = bulk_actions.run(principal, bulk_actions.Cancel(cancel), dict.fromkeys(task_ids), is_over=is_over)
+    return report.complete().cancellations
 
 
 def _cancel_shared_tasks(
@@ -177,7 +177,7 @@ def _cancel_shared_tasks(
     for batch in in_batches([task_id for task_id in task_ids if task_id not in handled_ids]):
         tasks = [task for task in reads.summaries(batch) if criteria.matches(task) and task.state in states]
         selected = [task.task_id for task in tasks if _was_created_in_period(task, wanted)]
-        done.update(trees.cancel_tasks(principal, dict.fromkeys(selected, cancel)))
+        done.update(_cancel(principal, selected, cancel))
     for task_id in done.task_ids(Outcome.SKIPPED):  # The task itself does not match, so it does not count.
         del done.outcomes[task_id]
     return done
@@ -214,8 +214,8 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
         ]
         spared = caused_by_cancel([principal.namespace_id], criteria, selected)
         # `spares_root` cancels only the descendants.
-        cancels = {task_id: replace(cancel, spares_root=True) for task_id in selected if task_id not in spared}
-        done.update(trees.cancel_tasks(principal, cancels))
+        orphaning = [task_id for task_id in selected if task_id not in spared]
+        done.update(_cancel(principal, orphaning, replace(cancel, spares_root=True)))
     return Cancellations(descendants=done.descendants, refused=done.refused)
 
 

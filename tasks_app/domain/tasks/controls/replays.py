@@ -6,25 +6,19 @@ the dead letters. The original's row is locked first, so a task can be replayed 
 
 import hashlib
 import json
-from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from datetime import timedelta
-from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from tasks_app import errors, ids
-from tasks_app.databases import crash_points
-from tasks_app.databases.index_hints import using_index, with_ids
+from django.db.models import Exists, OuterRef, Q
+
+from tasks_app import errors
 from tasks_app.databases.transactions import (
-    CommitOutcomeUnknown,
     Tx,
-    is_database_unavailable,
     reading,
     run_idempotent_transaction,
-    run_insert_transaction,
     run_transaction,
 )
-from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.cancels.cancellation import add_cancel
 from tasks_app.domain.tasks.ledger import restored
@@ -32,12 +26,9 @@ from tasks_app.domain.tasks.ledger.failure_watches import UNDONE_REPLAY
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.queries.reads import TaskView
-from tasks_app.domain.tasks.queries.replay_order import children_first, in_batches
-from tasks_app.domain.tasks.records import idempotency_locks, uncounted_attempts
+from tasks_app.domain.tasks.records import uncounted_attempts
 from tasks_app.domain.tasks.records.origins import origin_of
 from tasks_app.domain.tasks.records.rows import TaskRow, lock, lock_own, require_revision, wrong_state
-from tasks_app.domain.tasks.records.tags import with_tag
-from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.submission.duplicates import find_receipt
 from tasks_app.domain.tasks.submission.registry import handler_refs
 from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept
@@ -48,18 +39,14 @@ from tasks_app.domain.tasks.workflows.inheritance import (
     has_entered_result,
     replay_steps_status,
 )
-from tasks_app.domain.tenants import queues
-from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import (
     PLACEHOLDER_DELAY_MS,
     PLACEHOLDER_EXPIRES_IN_MS,
-    REPLAY_LIMIT_MAX,
-    REPLAY_LIMIT_MIN,
     RETRY_ATTEMPTS_MAX,
 )
-from tasks_app.models import Child, Failure, Handler, IdempotencyRecord, Operation, Task, Wait
-from tasks_app.observability import telemetry
+from tasks_app.models import Child, Failure, Operation, Task, Wait
 from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.shared.messages import NO_SUCH_TASK
@@ -67,9 +54,13 @@ from tasks_app.shared.tags import decode_tags
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
-_REPLAY_MANY_DIGEST_PREFIX: Final = b"orbit replay many 1\n"
-# How many tasks have their descendants read at once. One task can have thousands, and may fill the selection alone.
-_FAMILIES_PER_READ: Final = 25
+_NAMES_OTHER_REPLAY: Final = Q(replayed_as=None) | ~Q(replayed_as=OuterRef("pk"))
+# Matches a replay that `undo` canceled: its original no longer names it. Replaying both would do the work twice.
+WAS_UNDONE: Final = Q(
+    Exists(Task.objects.filter(_NAMES_OTHER_REPLAY, pk=OuterRef("replayed_from"))),
+    state=TaskState.CANCELED,
+    replayed_from__isnull=False,
+)
 
 
 def replay(
@@ -170,7 +161,7 @@ def _replay_digest(
         content["steps"] = False
     if edits != NO_EDITS:
         content["edits"] = asdict(edits)
-    return _digest(_REPLAY_DIGEST_PREFIX, content)
+    return digest_of(_REPLAY_DIGEST_PREFIX, content)
 
 
 def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: str | None) -> SubmitRequest:
@@ -278,10 +269,7 @@ def _mark_replayed(
 
 
 def was_undone(task: Task) -> bool:
-    """Whether `undo` canceled this replay: its original no longer names it. Replaying both would do the work twice."""
-    if task.replayed_from is None or task.state != TaskState.CANCELED:
-        return False
-    return Task.objects.filter(task_id=task.replayed_from).exclude(replayed_as=task.task_id).exists()
+    return task.replayed_from is not None and Task.objects.filter(WAS_UNDONE, pk=task.task_id).exists()
 
 
 def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
@@ -356,158 +344,5 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
     run_idempotent_transaction(run)
 
 
-# -- many tasks
-
-
-@dataclass(frozen=True, slots=True)
-class ReplayCriteria:
-    """Selects the oldest `limit` tasks of a queue by state, handler (any version) and tag. None matches any.
-
-    Replayed, dismissed and superseded tasks are excluded. If `priority` is None, each task keeps its own.
-    """
-
-    queue_id: str
-    states: frozenset[TaskState] = frozenset({TaskState.FAILED})
-    handler: str | None = None
-    limit: int = REPLAY_LIMIT_MAX
-    priority: int | None = None
-    tag: str | None = None
-
-
-class ReplayedItem(NamedTuple):
-    source_task_id: str
-    result: ItemResult
-
-
-def replay_many(
-    principal: Principal, criteria: ReplayCriteria, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
-) -> list[ReplayedItem]:
-    """Replays a selection, children first and one transaction per task, until `is_over()` returns True.
-
-    The selection is stored with the idempotency key before the first replay. Repeating the key covers the same tasks,
-    returns the same receipts, and retries the tasks that were rejected or not reached. Raises InvalidArgument,
-    NotFound, PermissionDenied, IdempotencyConflict and Unavailable, all before any replay.
-    """
-    sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
-    replay_item = partial(replay, principal, priority=criteria.priority, actor=actor, operation=Operation.TASKS_REPLAY)
-    results = dict.fromkeys(sources, NOT_ATTEMPTED)
-    for source_id in sources:
-        if is_over():
-            break
-        # Callers' keys cannot contain a space, so an item's key never collides with one of them.
-        item_key = f"{hashlib.sha256(key.encode()).hexdigest()} {source_id}"
-        outcome: Receipt | OrbitError
-        try:
-            outcome = replay_item(source_id, key=item_key)
-        except OrbitError as error:
-            outcome = error
-        except Exception as error:  # the items committed before this one must still be reported
-            telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))
-            outcome = errors.Unavailable()
-        results[source_id] = ItemResult.of(outcome)
-        if results[source_id].ends_batch:
-            break
-    return [ReplayedItem(*item) for item in results.items()]
-
-
-def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, actor: Actor) -> list[str]:
-    """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
-    namespace_id = principal.namespace_id
-    operation = Operation.TASKS_REPLAY.value
-    states = sorted(criteria.states)
-    identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
-    content = {**asdict(criteria), "states": states}
-    if criteria.tag is None:
-        del content["tag"]  # Digests from before tags existed lack this member, and must still match.
-    digest = _digest(_REPLAY_MANY_DIGEST_PREFIX, content)
-
-    def run(tx: Tx) -> list[str]:
-        caller = authorize(tx, principal, Action.TASKS_REPLAY)
-        idempotency_locks.acquire(tx, namespace_id, Operation.TASKS_REPLAY, key)
-        record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
-        if record is not None and bytes(record.digest) == digest:
-            caller.require_queue(criteria.queue_id)
-            return list(json.loads(record.selection or ""))
-        _require_valid(caller, criteria)
-        if record is not None:
-            raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content")
-        selection = _with_children(tx, _select(caller, criteria), criteria)
-        stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
-        IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
-        data = {"selected": len(selection), "states": states, "handler": criteria.handler, "limit": criteria.limit}
-        if criteria.tag is not None:
-            data["tag"] = criteria.tag
-        audit.write(tx, actor, operation, "queue", criteria.queue_id, namespace_id=namespace_id, data=data)
-        crash_points.point("replay_many.before_commit")
-        return selection
-
-    try:
-        selection = run_insert_transaction(
-            run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run)
-        )
-    except CommitOutcomeUnknown as error:
-        raise errors.Unavailable() from error
-    crash_points.point("replay_many.frozen")
-    return selection
-
-
-def _require_valid(principal: Principal, criteria: ReplayCriteria) -> None:
-    errors.require_range("limit", criteria.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
-    if not criteria.states or not criteria.states <= REPLAYABLE:
-        allowed = sorted(state.value for state in REPLAYABLE)
-        raise errors.InvalidArgument.field("states", "must contain only CANCELED, EXPIRED and FAILED", allowed=allowed)
-    errors.require_range("priority", criteria.priority, *priority_range(principal.policy))
-    queues.get(principal, criteria.queue_id)  # This only checks that the principal may see the queue.
-
-
-def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
-    """Returns the IDs of the oldest matching tasks. IDs begin with the acceptance time, so they give the order."""
-    tasks = Task.objects.filter(
-        namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None
-    )
-    if criteria.states == {TaskState.FAILED}:  # These are the dead letters, which have an index in this order.
-        tasks = using_index(tasks.filter(attention="DEAD"), "task_needing_attention")
-    else:
-        tasks = tasks.filter(state__in=sorted(criteria.states), superseded_by=None)
-    if criteria.handler is not None:
-        handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=criteria.handler)
-        tasks = tasks.filter(handler__in=list(handlers))
-    tasks = tasks.filter(with_tag(principal.namespace_id, criteria.tag, criteria.states))
-    return list(tasks.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
-
-
-def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:
-    """Adds the matching descendants of the `oldest` tasks, each before its parent, up to the limit.
-
-    A replayed parent reads the outcomes of its children, so those are replayed first. If the limit is reached within a
-    family, the parent is left out.
-    """
-    selection: dict[str, None] = {}  # an ordered set
-    for parents in in_batches(oldest, _FAMILIES_PER_READ):
-        for batch in in_batches(children_first(tx, parents)):
-            matching = {*oldest, *_matching(set(batch).difference(oldest), criteria)}
-            selection |= dict.fromkeys(task_id for task_id in batch if task_id in matching)
-            if len(selection) >= criteria.limit:
-                return list(selection)[: criteria.limit]
-    return list(selection)
-
-
-def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
-    """Returns those of the tasks that match the criteria.
-
-    The queue and the state are compared in Python, so that the database cannot prefer their index to the primary key.
-    """
-    open_tasks = with_ids(Task, task_ids).filter(replayed_as=None, dismissed_at=None, superseded_by=None)
-    rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler", "tags")
-    return [
-        task_id
-        for task_id, queue_id, state, handler, tags in rows
-        if queue_id == criteria.queue_id
-        and TaskState(state) in criteria.states
-        and criteria.handler in (None, handler)
-        and criteria.tag in (None, *decode_tags(tags))
-    ]
-
-
-def _digest(prefix: bytes, content: dict[str, Any]) -> bytes:
+def digest_of(prefix: bytes, content: dict[str, Any]) -> bytes:
     return hashlib.sha256(prefix + json.dumps(content, sort_keys=True).encode("ascii")).digest()

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from django.db.models import Q
+
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
@@ -17,17 +19,19 @@ from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.queries import task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.records import rows
-from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL, is_placeholder
+from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER, IS_PLACEHOLDER_SQL, is_placeholder
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import FailedPrecondition, RevisionConflict
+from tasks_app.errors import FailedPrecondition, NotFound, OrbitError, PermissionDenied, RevisionConflict
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Task
 from tasks_app.states import NOT_STARTED, Lane, TaskState
 
 AUDIT_ACTION: Final = "task.run_now"
 PAGE_TASKS_MAX: Final = 200
-_CHANGED: Final = "the task has run or changed since it was selected"
+IS_DELAYED: Final = Q(attempts=0)  # among SCHEDULED tasks: it waits for its first attempt
+# Matches the SCHEDULED tasks that are delayed or wait for a retry. `select_page` has the same conditions in SQL.
+CAN_RUN_EARLY: Final = (Q(lane=Lane.BACK_OFF) | IS_DELAYED) & ~IS_PLACEHOLDER & ~sequences.IS_BEHIND
 _WORKFLOW_WAIT: Final = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
 _CANCELED: Final = "the task was canceled before it left the outbox, and will not run"
 _ALREADY_DUE: Final = "the task is already due, but is held back, for example by a rate limit"
@@ -49,28 +53,25 @@ def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | 
 
 def run_many_now(
     principal: Principal, revisions: Mapping[str, int], *, reason: str | None, actor: Actor
-) -> dict[str, str | None]:
+) -> dict[str, OrbitError | None]:
     """Makes the tasks due in one transaction. `revisions` has the revision that each must have, by task ID.
 
-    Returns, by task ID, why the task was skipped, or None if it was not.
+    Returns, by task ID, why the task was refused, or None if it was not.
     """
 
-    def run(tx: Tx) -> dict[str, str | None]:
-        refusals: dict[str, str | None] = dict.fromkeys(revisions, _CHANGED)
+    def run(tx: Tx) -> dict[str, OrbitError | None]:
+        refusals: dict[str, OrbitError | None] = dict.fromkeys(revisions)
         ledger = Ledger(tx)
-        for task_id, row in rows.lock(tx, revisions).items():
-            if row.namespace_id == principal.namespace_id and principal.in_scope(row.queue_id):
-                try:
-                    _make_due(ledger, row, revisions[task_id], reason, actor)
-                    refusals[task_id] = None
-                except RevisionConflict:
-                    refusals[task_id] = _CHANGED
-                except FailedPrecondition as refusal:
-                    refusals[task_id] = refusal.message
+        locked = rows.lock(tx, revisions)
+        for task_id, revision in revisions.items():
+            try:
+                _make_due(ledger, rows.require_visible(principal, locked.get(task_id)), revision, reason, actor)
+            except (NotFound, PermissionDenied, FailedPrecondition, RevisionConflict) as refusal:
+                refusals[task_id] = refusal
         ledger.flush()
         return refusals
 
-    return run_idempotent_transaction(run) if revisions else {}
+    return run_idempotent_transaction(run)
 
 
 def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | None, actor: Actor) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from tasks_app.domain.operators import bulk
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.models import BulkVerb, Child, Task
 from tasks_app.states import TaskState
 from tests.admin.world import BOSS
@@ -28,8 +28,10 @@ def failed_again(tenant, task_id):
 
 
 def through_api(tenant, key="all", **criteria):
-    wanted = replays.ReplayCriteria(tenant.queue_id, **criteria)
-    return [one.source_task_id for one in replays.replay_many(tenant.principal, wanted, key=key, is_over=lambda: False)]
+    wanted = bulk_replay.ReplayCriteria(tenant.queue_id, **criteria)
+    return [
+        one.source_task_id for one in bulk_replay.replay_many(tenant.principal, wanted, key=key, is_over=lambda: False)
+    ]
 
 
 def one_at_a_time(tenant):

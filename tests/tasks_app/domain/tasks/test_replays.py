@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks.controls import replays
-from tasks_app.domain.tasks.controls.replays import ReplayCriteria, ReplayedItem
+from tasks_app.domain.tasks.controls import bulk_replay, replays
+from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria, ReplayedItem
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.errors import (
@@ -185,7 +185,7 @@ def test_many_keys_at_once_make_one_task_and_name_it(tenant: Tenant) -> None:
 
 def replay_many(tenant: Tenant, *, key: str = "all", stop_after: int = 500, **order: Any) -> list[ReplayedItem]:
     asked, wanted = itertools.count(), ReplayCriteria(tenant.queue_id, **order)
-    return replays.replay_many(tenant.principal, wanted, key=key, is_over=lambda: next(asked) >= stop_after)
+    return bulk_replay.replay_many(tenant.principal, wanted, key=key, is_over=lambda: next(asked) >= stop_after)
 
 
 def verdicts(items: list[ReplayedItem]) -> list[str]:

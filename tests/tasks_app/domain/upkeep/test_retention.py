@@ -17,7 +17,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans import firing, plans
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.domain.tasks.controls.replays import dismiss
 from tasks_app.domain.tasks.queries.event_feed import read_feed
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
@@ -231,8 +231,8 @@ def test_a_receipt_answers_after_its_task_was_pruned(tenant: Tenant, in_days) ->
 
 def test_frozen_selections_go_with_the_receipts(tenant: Tenant, in_days) -> None:
     finished(tenant, Report.FAILED)
-    order = replays.ReplayCriteria(tenant.queue_id, limit=5)
-    replays.replay_many(tenant.principal, order, key="all", is_over=lambda: False)
+    order = bulk_replay.ReplayCriteria(tenant.queue_id, limit=5)
+    bulk_replay.replay_many(tenant.principal, order, key="all", is_over=lambda: False)
     finish(run_one(tenant))
     where = f"operation = '{Operation.TASKS_REPLAY.value}'"
     assert len(rows_of("orbit_idempotency_record", where)) == 2

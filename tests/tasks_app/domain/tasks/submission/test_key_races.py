@@ -8,7 +8,7 @@ import pytest
 
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.plans.firing import trigger
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.states import TaskState
@@ -88,16 +88,16 @@ def test_one_key_for_replays_of_different_tasks_at_once_replays_one(tenant: Tena
 def test_one_bulk_replay_sent_many_times_at_once_gets_the_same_receipts(tenant: Tenant):
     sources = failed_tasks(tenant, 3)
     f.change_queue(tenant, max_unfinished=3)
-    order = replays.ReplayCriteria(tenant.queue_id)
-    answers = at_once(partial(replays.replay_many, tenant.principal, order, key="k", is_over=lambda: False))
+    order = bulk_replay.ReplayCriteria(tenant.queue_id)
+    answers = at_once(partial(bulk_replay.replay_many, tenant.principal, order, key="k", is_over=lambda: False))
     expected = [(source, f.row(source).replayed_as) for source in sources]
     for answer in answers:
         assert [(item.source_task_id, item.result.receipt.task_id) for item in answer] == expected
 
 
 def test_one_key_for_bulk_replays_of_different_queues_at_once_selects_once(tenant: Tenant):
-    replay = partial(replays.replay_many, tenant.principal, key="k", is_over=lambda: False)
-    assert conflicts(together([partial(replay, replays.ReplayCriteria(tenant.queue())) for _ in range(4)])) == 3
+    replay = partial(bulk_replay.replay_many, tenant.principal, key="k", is_over=lambda: False)
+    assert conflicts(together([partial(replay, bulk_replay.ReplayCriteria(tenant.queue())) for _ in range(4)])) == 3
 
 
 def test_one_trigger_sent_many_times_at_once_fires_once(tenant: Tenant):

@@ -9,7 +9,7 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing
 from tasks_app.domain.tasks.cancels import standing_cancels
-from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.domain.tasks.queries import task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.records import references
@@ -163,8 +163,8 @@ def test_a_replay_holds_the_key_until_it_is_undone_and_is_refused_while_another_
 
 def test_a_bulk_replay_takes_one_task_of_a_key_and_leaves_the_others_dead(tenant: Tenant):
     _, newer = failed(tenant), failed(tenant)
-    criteria = replays.ReplayCriteria(tenant.queue_id)
-    items = replays.replay_many(tenant.principal, criteria, key="all", is_over=lambda: False)
+    criteria = bulk_replay.ReplayCriteria(tenant.queue_id)
+    items = bulk_replay.replay_many(tenant.principal, criteria, key="all", is_over=lambda: False)
     assert [item.result.verdict.value for item in items] == ["ACCEPTED", "REJECTED"]
     assert Task.objects.get(attention="DEAD").pk == newer
 

@@ -22,9 +22,10 @@ from lifecycle_app.limits import HEARTBEAT_SECONDS, RECOVERY_SWEEP_SECONDS, RETI
 from lifecycle_app.startup import StartOrder
 from tasks_app.databases import crash_points
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
-from tasks_app.databases.transactions import error_code, is_lost
+from tasks_app.databases.transactions import error_code, is_database_unavailable, is_lost
 from tasks_app.models import NodeState
 from tasks_app.observability.database_messages import safe_message
+from tasks_app.observability.telemetry import loop_failing, loop_recovered
 from tasks_app.runtime.first_start import NOT_MIGRATED, first_start
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
@@ -86,10 +87,11 @@ class LifecycleMaintenance:
         self._has_name = False  # whether a heartbeat has claimed the node's name for this process yet
         self._refused: str | None = None  # why a reachable database rejects the heartbeat
         self._uncommitted_since: float | None = None  # since when heartbeats have been tried without a commit
-        self._loops = [
-            Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load),
-            Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load),
-        ]
+        self._is_beat_failing = False
+        # A process without an upstream submits nothing. It keeps recovering for others only if there are intents.
+        self._is_used = settings.ORBIT.upstream_url is not None
+        self._recovery = Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load)
+        self._loops = [Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load), self._recovery]
         if settings.ORBIT.notify_url is not None and {NODES, MAINTENANCE} & set(roles):
             self._loops.append(Loop("notify", NOTIFY_SECONDS, notifications.send_due, wake=wakeups.NOTIFY, load=load))
         if MAINTENANCE in roles:
@@ -131,10 +133,13 @@ class LifecycleMaintenance:
         try:
             recovery.sweep(self._owner)
             if not self._order.is_recovered:
+                self._is_used = self._is_used or recovery.has_intents()
                 crash_points.point("lifecycle.recovery.done")
                 recovery.record_run(self._owner, None)
                 self._order.recovery_ended(None)
                 wakeups.DELIVER.set()  # Commands to storage nodes may now be sent.
+            if not self._is_used:
+                self._recovery.ask_to_stop()
         except DATABASE_ERRORS as error:  # startup continues after any database error, but nothing is dispatched
             self._recovery_failed(error)
 
@@ -143,9 +148,11 @@ class LifecycleMaintenance:
         if self._order.is_recovered:
             telemetry.loop_failed("recovery", error)
             return
-        telemetry.recovery_failed(safe_message(error))
         # The public page shows only the exception class. The log has the driver's message.
         self._order.recovery_ended(type(error).__name__)
+        if not self._is_used and is_database_unavailable(error):
+            return  # The heartbeat logs the outage.
+        telemetry.recovery_failed(safe_message(error))
         try:
             recovery.record_run(self._owner, str(error))
         except DATABASE_ERRORS as again:
@@ -165,6 +172,9 @@ class LifecycleMaintenance:
             else:
                 telemetry.fenced(self._owner.node_id)
             self._refused = self._uncommitted_since = None
+            if self._is_beat_failing:
+                self._is_beat_failing = False
+                loop_recovered("heartbeat")
         except DATABASE_ERRORS as error:
             self._beat_failed(error)
 
@@ -178,4 +188,7 @@ class LifecycleMaintenance:
         code = error_code(error)
         is_transient = is_lost(error) or code in ROLLED_BACK_CODES
         self._refused = f"the database does not accept writes (error {code})" if code and not is_transient else None
-        telemetry.loop_failed("heartbeat", error)
+        # `Loop` would log the error in the same way, but its backoff would delay the first heartbeat after an outage.
+        if not self._is_beat_failing:
+            self._is_beat_failing = True
+            loop_failing("heartbeat", error)

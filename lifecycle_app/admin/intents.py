@@ -38,6 +38,7 @@ index.add_tile(
     unknown_intents,
     "lifecycle_app.operationintent",
     explanation=_("These download operations may or may not have reached the upstream."),
+    is_optional=True,
 )
 unknown_badge = index.badge_of("intents")
 # The admin translates the domain's error messages when it shows them. This tuple only makes `makemessages` find them,

@@ -54,6 +54,7 @@ index.add_tile(
     "lifecycle_app.storagenode",
     "?away=1",
     explanation=_("These storage nodes are disconnected, so the status of their downloads may be out of date."),
+    is_optional=True,
 )
 
 

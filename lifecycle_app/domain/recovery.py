@@ -48,6 +48,11 @@ def sweep(owner: Owner) -> Counter[str]:
     return recovered
 
 
+def has_intents() -> bool:
+    """Whether any download has been submitted in this installation."""
+    return OperationIntent.objects.exists()
+
+
 def _has_open_intents() -> bool:
     """Whether any intent is RESERVED or SUBMITTING.
 

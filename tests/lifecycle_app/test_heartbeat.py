@@ -1,5 +1,6 @@
 """Under which incarnation a node's name stands in the database: intents of any other one count as left behind."""
 
+import dataclasses
 from unittest.mock import Mock
 
 import pytest
@@ -13,7 +14,7 @@ from lifecycle_app.maintenance import LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
 from tasks_app.domain.reports.attention import silent_nodes
 from tasks_app.models import Node, NodeState
-from tests.lifecycle_app.site import alive
+from tests.lifecycle_app.site import Site, alive
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -99,3 +100,30 @@ def test_a_retired_node_may_resume_but_its_predecessor_stays_fenced():
     assert row() == ("2", NodeState.STOPPED)
     assert ownership.beat(second, roles="nodes")
     assert row() == ("2", NodeState.SERVING)
+
+
+def test_an_outage_is_one_line_and_an_unused_lifecycle_app_stops_looking_for_work(settings, monkeypatch, caplog):
+    settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=None)
+    caplog.set_level("INFO")
+    one = node("1")
+    with monkeypatch.context() as outage:
+        refuse = Mock(side_effect=OperationalError(2003, "cannot connect"))
+        outage.setattr(maintenance.ownership, "beat", refuse)
+        outage.setattr(maintenance.recovery, "sweep", refuse)
+        one.recover_first()
+        one.recover_first()
+    assert not one._recovery._stopping.is_set()
+    one.recover_first()
+    assert one._recovery._stopping.is_set()
+    lines = [(record.name, record.levelname, record.loop) for record in caplog.records]
+    assert lines == [("orbit", "WARNING", "heartbeat"), ("orbit", "INFO", "heartbeat")]
+
+
+@pytest.mark.parametrize("upstream_url", [None, "https://upstream.example"])
+def test_recovery_goes_on_with_an_upstream_or_with_intents(upstream_url: str | None, site: Site, settings):
+    if upstream_url is None:
+        site.submitted(1)
+    settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=upstream_url)
+    one = node("1")
+    one.recover_first()
+    assert not one._recovery._stopping.is_set()

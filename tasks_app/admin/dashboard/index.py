@@ -48,6 +48,7 @@ class Tile:
     query: str
     right: str
     explanation: StrOrPromise
+    is_optional: bool  # It is listed only if it finds a problem, because it does not apply to every installation.
 
 
 _tiles: dict[str, Tile] = {}
@@ -62,11 +63,12 @@ def add_tile(
     url: str = "",
     *,
     explanation: StrOrPromise = "",
+    is_optional: bool = False,
 ) -> None:
     """Adds a tile for users who may view `model` ("app.model"). It links to that list, or to the URL named `url`."""
     app, model_name = model.split(".")
     url_name = f"admin:{url}" if url else f"admin:{app}_{model_name}_changelist"
-    _tiles[name] = Tile(name, title, find, url_name, query, f"{app}.view_{model_name}", explanation)
+    _tiles[name] = Tile(name, title, find, url_name, query, f"{app}.view_{model_name}", explanation, is_optional)
 
 
 _TASK, _QUEUE = "tasks_app.task", "tasks_app.queue"
@@ -91,12 +93,25 @@ add_tile(
 add_tile("late", _("Applications with overdue work"), attention.late, _TASK, "?question=overdue&_oldest=1")
 add_tile("webhooks", _("Failing webhooks"), attention.failing_webhooks, "tasks_app.webhook", "?failing=1")
 add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.node", "?silent=1")
-add_tile("snapshots", _("Old database snapshots"), snapshots.old_snapshots, _QUEUE, url="tasks_app_queue_backlog")
-add_tile("cleanup", _("Overdue cleanup"), space.overdue_cleanup, "tasks_app.application", "#orbit-space", url="index")
+add_tile(
+    "snapshots",
+    _("Old database snapshots"),
+    snapshots.old_snapshots,
+    _QUEUE,
+    url="tasks_app_queue_backlog",
+    is_optional=True,
+)
+add_tile(
+    "cleanup",
+    _("Overdue cleanup"),
+    space.overdue_cleanup,
+    "tasks_app.application",
+    "#orbit-space",
+    url="index",
+    is_optional=True,
+)
 
 _TASK_ERRORS: Final = ("unknown", "halted", "dead")  # these tiles are shown as errors, and the others as warnings
-# These tiles are never listed as passed checks, because they are not checked on every engine, or for every user.
-_NEVER_PASSED: Final = ("snapshots", "cleanup")
 # The explanations of the tiles above. Other apps pass theirs to `add_tile`.
 _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
@@ -127,7 +142,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     context["getting_started"] = getting_started.steps(request)
     context["needs"] = needs
     context["problems"] = [need for need in needs if not need["is_clear"]]
-    context["passed"] = [need for need in needs if need["is_clear"] and need["name"] not in _NEVER_PASSED]
+    context["passed"] = [need for need in needs if need["is_clear"] and not _tiles[need["name"]].is_optional]
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
         # The trend counts new unknown outcomes. That tile's `latest` has the times at which they arose.

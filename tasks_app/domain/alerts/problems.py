@@ -1,7 +1,7 @@
 """Finds the problems that alerts report, and writes the text of an alert.
 
-There is one search for each kind of problem: incidents, dead letters and stalled queues. Each returns `Problem`s, from
-which `channels.py` picks those that are due. `summarize` then turns them into a subject, a text and a link.
+There is one search for each kind of problem: incidents, dead letters and, in `stalls.py`, stalled queues. Each returns
+`Problem`s, from which `channels.py` picks those that are due. `summarize` turns them into a subject, a text and a link.
 
 A search that is made for a worker gets the worker's `queue_scope`: the IDs of the queues that it may see, or None for
 all. A description has only names, counts and times, because payloads, results and errors may contain secrets.
@@ -20,7 +20,6 @@ from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports import halts
 from tasks_app.domain.tasks.unknown.incidents import PAGE_PATH, Cause, Incident, open_incidents
-from tasks_app.domain.upkeep import observation
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import Namespace, Queue, Task, TaskSequence
 from tasks_app.states import TaskState
@@ -75,6 +74,8 @@ def summarize(namespace_id: str, kind: Kind, problems: Sequence[Problem]) -> Sum
     if len(problems) == 1 and problems[0].subjects:
         singular, plural = problems[0].subjects
     count = sum(problem.count for problem in problems)
+    if kind is Kind.STALLED_QUEUES:  # A queue has a problem for each reason.
+        count = len({problem.path for problem in problems})
     paragraphs = [
         "\n".join(f"{name.capitalize()}: {value}" for name, value in problem.facts.items())
         for problem in problems[:NAMES_MAX]
@@ -193,30 +194,6 @@ def _dead_letter_problems(namespace_id: str, dead: QuerySet[Task]) -> list[Probl
     facts = {"handler": _listed(counts), "latest": f"{last_handler} at {_time_text(last_at)}"}
     path = f"/admin/tasks_app/task/?attention=DEAD&namespace__namespace_id__exact={namespace_id}"
     return [Problem(namespace_id, counts.total(), facts, path, [last_at])]
-
-
-def stalled_queues() -> dict[str, list[Problem]]:
-    """Returns the stalled queues as problems, by namespace ID.
-
-    A periodic job observes the queues, and marks a priority as *starving* if its tasks have waited too long. A queue is
-    stalled if it had such a priority at the last observation, and is not paused.
-    """
-    observed = observation.latest()
-    starving = observed.starving if observed else ()
-    problems: dict[str, list[Problem]] = {}
-    for queue in Queue.objects.filter(pk__in={tier.queue_id for tier in starving}, paused=False).order_by("name"):
-        seconds = max(tier.oldest_seconds for tier in starving if tier.queue_id == queue.pk)
-        facts = {
-            "queue": queue.name,
-            "longest wait": f"{seconds // 60:.0f} min {int(seconds % 60)} s",
-            "tasks": f"{queue.unfinished} unfinished, {queue.running} running",
-        }
-        # Only a newer time causes another alert. Any constant time therefore reports a stall once, however long it
-        # lasts.
-        times = [from_datetime(queue.created_at)]
-        problem = Problem(queue.pk, 1, facts, f"/admin/tasks_app/queue/{queue.pk}/change/", times)
-        problems.setdefault(queue.namespace_id, []).append(problem)
-    return problems
 
 
 def _listed(counts: Counter[str]) -> str:

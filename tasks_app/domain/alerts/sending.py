@@ -18,7 +18,7 @@ from django.db.models import OuterRef, Subquery
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.alerts import channels, destinations, problems
+from tasks_app.domain.alerts import channels, destinations, problems, stalls
 from tasks_app.domain.alerts.channels import Channel
 from tasks_app.domain.alerts.destinations import NotSent, Send
 from tasks_app.domain.alerts.problems import Kind, Problem
@@ -85,18 +85,10 @@ def _log_incidents(namespace_id: str) -> None:
 
 def _backlog_searches() -> Iterator[_Search]:
     # A namespace whose stall has ended is searched too, so that its next stall counts as a new one.
-    for namespace_id in sorted(problems.stalled_queues().keys() | channels.namespaces_alerted(Kind.STALLED_QUEUES)):
-        yield _Search(namespace_id, Kind.STALLED_QUEUES, partial(_stalled_queues_of, namespace_id))
+    for namespace_id in sorted(stalls.stalled_namespaces() | channels.namespaces_alerted(Kind.STALLED_QUEUES)):
+        yield _Search(namespace_id, Kind.STALLED_QUEUES, partial(stalls.stalled_queues, namespace_id))
     for namespace_id in _namespaces_with("DEAD"):
         yield _Search(namespace_id, Kind.DEAD_LETTERS, partial(problems.dead_letters, namespace_id))
-
-
-def _stalled_queues_of(namespace_id: str) -> list[Problem]:
-    """Returns the namespace's stalled queues.
-
-    Reads them again, because another node may have reported a newer stall since this step began.
-    """
-    return problems.stalled_queues().get(namespace_id, [])
 
 
 def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None:

@@ -13,10 +13,11 @@ import pytest
 from django.db import connections
 
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.alerts import channels, problems
+from tasks_app.domain.alerts import channels, destinations, problems
 from tasks_app.domain.alerts.problems import Kind
 from tasks_app.domain.alerts.sending import Alerts
 from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.queries import wait_reasons
 from tasks_app.domain.tasks.records.rows import lock_own
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep import observation
@@ -220,6 +221,37 @@ def test_each_stall_of_a_queue_is_reported_once_unless_it_is_paused(tenant: Tena
         assert an_hour_later() == []
         f.finish(f.run_one(tenant))
         assert an_hour_later() == []
+
+
+def test_a_stall_names_its_reason_and_handler_and_a_new_reason_is_reported_at_once(tenant: Tenant, monkeypatch):
+    sent, workers = [], []
+    monkeypatch.setattr(destinations, "configured", lambda: {"chat": sent.append})
+    monkeypatch.setattr(wait_reasons, "_workers_of", lambda *namespace_ids: workers)
+
+    def alerts() -> list[list[str]]:
+        sent.clear()
+        Observation.objects.update(due_at=0)
+        observation.observe_if_due()
+        Alerts().step()
+        return [summary.text.splitlines()[1:3] for summary in sent]
+
+    def connect(*handlers: str) -> None:
+        pairs = frozenset((handler, "1") for handler in handlers)
+        workers[:] = [wait_reasons.Worker("session", frozenset([tenant.queue_id]), pairs, True, capacity=1)]
+
+    no_handler = "Reason: no connected worker can run these tasks"
+    f.due(f.submit(tenant, handler="old", handler_version="1"), seconds_ago=HOUR)
+    mail = f.submit(tenant, handler="mail", handler_version="1")
+    connect("mail")
+    assert alerts() == [[no_handler, "Handler: old (version 1)"]]
+    assert alerts() == []
+    f.due(mail, seconds_ago=HOUR)
+    assert alerts() == [["Reason: the workers do not keep up", "Handler: mail (version 1)"]]
+    connect("another")
+    assert alerts() == [[no_handler, "Handler: mail (version 1), old (version 1)"]]
+    workers.clear()
+    assert alerts() == [["Reason: no worker is connected to the queue", "Handler: mail (version 1), old (version 1)"]]
+    assert alerts() == []
 
 
 @pytest.mark.parametrize(

@@ -18,18 +18,18 @@ _django = get_wsgi_application()
 from django.conf import settings  # noqa: E402  (read only after Django is set up)
 
 from orbit_project.serving.http.client_addresses import caller  # noqa: E402
-from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting  # noqa: E402
+from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, naming  # noqa: E402
 
 
 @cache
 def _store_counts() -> None:
-    """Starts the thread that stores counters. Every request calls this, and `@cache` lets only the first call run.
+    """Starts the threads that record counts. Every request calls this, and `@cache` lets only the first call run.
 
     A thread that was started on import would not survive the WSGI server's fork.
     """
-    loop = counting()  # periodically writes this process's throughput counters to the database
-    loop.start()
-    atexit.register(loop.stop, wait_seconds=COUNTING_STOP_SECONDS)
+    for loop in (counting(), naming()):
+        loop.start()
+        atexit.register(loop.stop, wait_seconds=COUNTING_STOP_SECONDS)
 
 
 def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:

@@ -36,6 +36,7 @@ def test_every_line_is_json_with_its_ids_and_without_payloads_or_tokens(
         served = api.get(f"/v1/tasks/{good['task']['task_id']}?token={PAYLOAD}")
     with Api(orbit.url, wrong_token) as stranger:
         unauthenticated = stranger.get("/v1/queues").expect(401)
+        stranger.get("/readyz").expect(200)
     orbit.server.stop()
     text = orbit.server.log.read_text()
     for secret in (PAYLOAD, RESULT, REASON, orbit.aged.token, wrong_token):
@@ -60,3 +61,10 @@ def test_every_line_is_json_with_its_ids_and_without_payloads_or_tokens(
     accesses = {line.get("request_id"): line for line in by_default if line["logger"] == "orbit.access"}
     assert accesses[refused.json["request_id"]].items() >= {"trace_id": trace_id, "client_request_id": "mine"}.items()
     assert accesses[served.json["request_id"]].keys().isdisjoint({"trace_id", "client_request_id"})
+    assert accesses[served.json["request_id"]].keys() >= {"credential", "credential_id"}
+    assert "application" not in accesses[unauthenticated.json["request_id"]]
+    assert not [line for line in by_default if line.get("path") == "/readyz" and line["status"] == 200]
+    (failure,) = (line for line in by_default if line["event"] == "task failed permanently")
+    task = {"task_id": bad["task"]["task_id"], "handler": bad["task"]["handler"], "error_code": "BROKEN"}
+    tenant = {name: accesses[served.json["request_id"]][name] for name in ("application", "namespace")}
+    assert failure.items() >= (task | tenant).items()

@@ -3,6 +3,8 @@
 import contextlib
 import json
 import re
+import shutil
+import subprocess
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -33,10 +35,22 @@ MONITORING = (ROOT / "docs/production/monitoring.md").read_text()
 Series = dict[str, list[dict[str, str]]]  # name: the labels of its samples
 
 ADDED_BY_PROMETHEUS = {"job", "instance"}
-FUNCTIONS = {"sum", "max", "min", "topk", "rate", "increase", "histogram_quantile", "time", "absent", "vector"}
-WORDS = {"by", "on", "and", "unless", "or", "group_left"}
+FUNCTIONS = {
+    "sum",
+    "max",
+    "min",
+    "topk",
+    "rate",
+    "increase",
+    "max_over_time",
+    "histogram_quantile",
+    "time",
+    "absent",
+    "vector",
+}
+WORDS = {"by", "on", "and", "unless", "or", "group_left", "offset"}
 TOKEN = re.compile(
-    r"""(?P<space>\s+)|(?P<text>"(?:[^"\\]|\\.)*")|(?P<range>\[(?:\d+[smhd]|\$__rate_interval)\])"""
+    r"""(?P<space>\s+)|(?P<text>"(?:[^"\\]|\\.)*")|(?P<range>\[(?:\d+[smhd]|\$__rate_interval|\$__range)\]|\$__range)"""
     r"""|(?P<number>\d+(?:\.\d+)?)|(?P<name>[a-zA-Z_:][\w:]*)|(?P<sign>=~|!~|!=|==|>=|<=|[-+*/(){},=<>])"""
 )
 
@@ -150,7 +164,7 @@ def test_the_dashboard_and_the_rules_name_only_series_and_labels_that_a_node_exp
 @pytest.mark.slow
 @pytest.mark.processes
 def test_values_that_are_asked_for_by_name_are_values_that_a_node_shows(exposed: Series):
-    open_sets = {"application", "queue", "job"}
+    open_sets = {"application", "namespace", "queue", "job"}
     wrong = []
     for where, text in queries().items():
         for metric, label, values in read(text).matched:
@@ -230,3 +244,9 @@ def test_the_token_opens_the_metrics_and_nothing_else_does(node: RunningOrbit):
     assert status(Authorization="Bearer wrong") == 404
     assert status(Authorization=f"Bearer {node.aged.token}") == 404
     assert status(Authorization=f"Bearer {METRICS_TOKEN}") == 200
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs Prometheus's promtool")
+def test_prometheus_fires_the_alerts_of_a_queue_for_that_queue_alone():
+    done = subprocess.run(["promtool", "test", "rules", ROOT / "tests/deploy/alert_rules.yml"], capture_output=True)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode()

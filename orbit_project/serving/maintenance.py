@@ -24,6 +24,7 @@ from tasks_app.domain.fairness import deferred
 from tasks_app.domain.operators import bulk_runner
 from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
+from tasks_app.domain.reports.task_names import names_of
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
@@ -35,6 +36,7 @@ from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.domain.upkeep.retention import Retention
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
 from tasks_app.observability import telemetry
+from tasks_app.observability.task_metrics import recorder
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
@@ -71,6 +73,19 @@ def counting(load: Load = UNLOADED) -> Loop:
     Stop it after everything that changes tasks, because it stores the remaining counts when it stops.
     """
     return Loop("throughput", throughput.STORE_SECONDS, throughput.store, load=load, runs_at_stop=True)
+
+
+def naming(load: Load = UNLOADED) -> Loop:
+    """The loop that looks up the names for this process's metrics and log. Run it wherever `counting` runs.
+
+    It queries only after the first task of a queue and handler, and so keeps no connection.
+    """
+
+    def step() -> None:
+        recorder.name_waiting(names_of)
+        connections.close_all()
+
+    return Loop("task names", 60.0, step, wake=recorder.needs_names, load=load, runs_at_stop=True)
 
 
 def folding(incarnation: str, load: Load = UNLOADED) -> Loop:

@@ -31,6 +31,7 @@ from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
 from orbit_project.serving.sockets.daphne_server import AsgiApplication, OrbitServer
 from orbit_project.serving.sockets.event_loop import SOCKETS
+from tasks_app.observability.telemetry import TokenOwner
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
@@ -81,7 +82,7 @@ class Node:
     websocket_application: AsgiApplication
     websocket_paths: Mapping[bytes, int]
     changed: Callable[[Sequence[Wait]], set[Key]]  # finds the long polls whose task or feed has changed
-    application_of: Callable[[str], str | None]  # returns a token's application ID, or None if it is invalid
+    owner_of: Callable[[str], TokenOwner | None]  # returns None for an invalid token
     relay: HintRelay  # passes hints to subscribers in the event loop; unrelated to an outbox's relay
     throttle: Throttle  # delays the work of callers that overload the node
     api_pool: BoundedPool | None = None  # Pass one to share it with a part. With None, the node creates its own.
@@ -95,7 +96,7 @@ class Node:
         self._front = HttpFront(
             api_pool=self._api_pool,
             pages_pool=self._pages_pool,
-            callers=Callers(self._api_pool, self.application_of),
+            callers=Callers(self._api_pool, self.owner_of),
             throttle=self.throttle,
             long_polls=self._long_polls,
             roles=self.roles,

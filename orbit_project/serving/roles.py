@@ -27,6 +27,7 @@ from orbit_project.serving.maintenance import (
     counting,
     folding,
     loops,
+    naming,
     ranking,
 )
 from orbit_project.serving.node import Node, Part, new_api_pool
@@ -40,7 +41,7 @@ from tasks_app import limits
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.transactions import DATABASE
 from tasks_app.domain.tasks.claims import index_bookmarks
-from tasks_app.domain.tenants.credentials import application_of
+from tasks_app.domain.tenants.credentials import owner_of
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop, stop_all
 from workers_app.consumers import WorkerConsumer
@@ -141,7 +142,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         websocket_application=_route_by_path(consumers),
         websocket_paths={path.encode(): MESSAGE_BYTES_MAX[path] for path in consumers},
         changed=changed,
-        application_of=application_of,
+        owner_of=owner_of,
         relay=relay,
         throttle=throttle,
         api_pool=api_pool,
@@ -150,7 +151,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
 
 def _metrics_part(load: Load) -> LoopsPart:
     """Returns the part that stores the throughput counters and, with several processes, this one's resource usage."""
-    metrics_loops = [counting(load)]
+    metrics_loops = [counting(load), naming(load)]
     if settings.METRICS_ARE_SHARED:
         metrics_loops.append(metrics.storing(load))
     return LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS)

@@ -1,10 +1,11 @@
 """Log events and metrics of the server.
 
-They never contain query strings, headers, tokens or bodies. Of a request, they have only the address, the path, IDs and
-numbers. A *node* is one server process, and a *drain* is its graceful shutdown.
+They never contain query strings, headers, tokens or bodies. Of a request, they have only the address, the path, IDs,
+numbers and its credential's names. A *node* is one server process, and a *drain* is its graceful shutdown.
 """
 
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 
 import structlog
 from prometheus_client import Counter, Gauge, Histogram
@@ -16,6 +17,7 @@ from orbit_project.serving.http.refusals import Refusal
 from tasks_app.api.requests.context import child_traceparent, log_fields
 from tasks_app.databases.transactions import is_database_unavailable
 from tasks_app.observability.database_messages import error_fields
+from tasks_app.observability.telemetry import TokenOwner
 
 _log = structlog.get_logger("orbit.serving")
 _access = DirectLogger("orbit.access")
@@ -35,10 +37,13 @@ WEBSOCKETS_CUT = Counter("orbit_websockets_cut_total", "WebSocket connections cl
 
 STATUS_UNANSWERED = 499  # as in nginx: the connection closed before the node sent a response
 KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PATCH", "PUT", "DELETE", "OPTIONS"})
+# Monitors request these every few seconds, so only their failures are logged.
+POLLED_PATHS = frozenset({b"/readyz", b"/healthz", b"/livez", b"/metrics"})
 
 
 def access(
     head: Head,
+    owner: TokenOwner | None,
     *,
     status: int,
     response_headers: Mapping[str, str],
@@ -49,6 +54,8 @@ def access(
     """Records one completed request."""
     method = head.method if head.method in KNOWN_METHODS else "other"
     HTTP_SECONDS.labels(method=method, status_class=f"{status // 100}xx").observe(seconds)
+    if status == HTTPStatus.OK and head.path in POLLED_PATHS:
+        return
     _access.info(
         "request",
         method=head.method,
@@ -57,6 +64,7 @@ def access(
         bytes=response_bytes,
         ms=round(seconds * 1000, 1),
         address=head.caller.address,
+        **({} if owner is None else owner._asdict()),
         **log_fields(
             request_id=response_headers.get("X-Request-Id"),
             # A response that Django did not produce has no trace header, so one is derived from the request's.

@@ -24,10 +24,8 @@ from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import FiringStatus
 from tasks_app.observability import telemetry
+from tasks_app.observability.task_metrics import QUEUE_LABELS
 from tasks_app.shared.version import VERSION
-from tasks_app.states import FINAL_STATES, TaskState
-
-_QUEUE = ("application", "namespace", "queue")
 
 
 class ObservationCollector(Collector):
@@ -89,11 +87,15 @@ def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
 def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
     """Yields the due tasks of each *tier*, which here is one priority in one queue."""
     backlog = _gauge(
-        "orbit_backlog_tasks", "Due tasks that have not been claimed, by queue and priority", (*_QUEUE, "priority")
+        "orbit_backlog_tasks",
+        "Due tasks that have not been claimed, by queue and priority",
+        (*QUEUE_LABELS, "priority"),
     )
-    oldest = _gauge("orbit_backlog_oldest_wait_seconds", "Wait of the oldest unclaimed due task", (*_QUEUE, "priority"))
+    oldest = _gauge(
+        "orbit_backlog_oldest_wait_seconds", "Wait of the oldest unclaimed due task", (*QUEUE_LABELS, "priority")
+    )
     starving = _gauge(
-        "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*_QUEUE, "priority")
+        "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*QUEUE_LABELS, "priority")
     )
     for tier in snapshot.tiers:
         labels = [tier.application, tier.namespace, tier.queue, str(tier.priority)]
@@ -107,11 +109,11 @@ def _backlog_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _queue_gauges(snapshot: Observation) -> Iterable[Metric]:
-    unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", _QUEUE)
-    running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", _QUEUE)
-    paused = _gauge("orbit_queue_paused", "1 if the queue is paused", _QUEUE)
+    unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", QUEUE_LABELS)
+    running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", QUEUE_LABELS)
+    paused = _gauge("orbit_queue_paused", "1 if the queue is paused", QUEUE_LABELS)
     scheduled = _gauge(
-        "orbit_queue_scheduled", "Tasks that are not due yet: delayed, or waiting for a retry", (*_QUEUE, "why")
+        "orbit_queue_scheduled", "Tasks that are not due yet: delayed, or waiting for a retry", (*QUEUE_LABELS, "why")
     )
     for queue in snapshot.queues:
         labels = [queue.application, queue.namespace, queue.queue]
@@ -173,7 +175,6 @@ def _unlabeled_gauge(name: str, text: str, value: float) -> Metric:
 # Create the series of known label values at 0, because Prometheus misses the first increase of a new series.
 for _counter, _values in (
     (telemetry.CLAIMS, ["claimed", *(reason.value for reason in EmptyReason)]),
-    (telemetry.ENDED, [state.value for state in (*FINAL_STATES, TaskState.UNKNOWN)]),
     (telemetry.ACCEPTED, ["true", "false"]),
     (telemetry.REJECTED, list(STATUS)),
     (telemetry.API_REFUSALS, list(STATUS)),

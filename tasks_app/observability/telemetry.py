@@ -1,13 +1,14 @@
 """Defines the metrics of tasks, and the functions that log and count events for other modules.
 
 Metrics use base units, and are named `orbit_…_total` or `orbit_…_seconds`. Each label has a fixed set of values.
+The metrics that name queues and handlers are in `task_metrics.py`.
 """
 
 import logging
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import Error
 from prometheus_client import Counter, Histogram
@@ -26,20 +27,12 @@ CLAIMS = Counter("orbit_claims_total", "Claim operations, by result", ["result"]
 CLAIMED = Counter("orbit_tasks_claimed_total", "Tasks reserved by claims")
 LOOP_ERRORS = Counter("orbit_maintenance_errors_total", "Failed runs of maintenance loops, by loop", ["loop"])
 STARTED = Counter("orbit_attempts_started_total", "Attempts started")
-ENDED = Counter("orbit_tasks_ended_total", "Tasks that reached a final state or UNKNOWN", ["state"])
 LEASES_LOST = Counter("orbit_leases_lost_total", "Leases of running tasks that expired")
 STEPS = Counter("orbit_steps_total", "Steps that workers recorded, by event", ["event"])
 SIGNALS = Counter("orbit_signals_total", "Signals that were recorded")
 RETRIES = Counter("orbit_attempts_retried_total", "Attempts that ended in a retry")
 WAITS = Counter("orbit_waits_total", "Attempts that ended in a wait")
 YIELDS = Counter("orbit_yields_total", "Reservations yielded to more urgent tasks")
-_TASK_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800, 7200)
-WAIT_SECONDS = Histogram(
-    "orbit_task_wait_seconds", "Time from when a task is available until it starts", buckets=_TASK_BUCKETS
-)
-RUN_SECONDS = Histogram(
-    "orbit_task_run_seconds", "Time from the start of an attempt until its outcome is reported", buckets=_TASK_BUCKETS
-)
 CLAIM_SECONDS = Histogram(
     "orbit_claim_seconds",
     "Duration of a claim that has its own transaction; claims that share one with a finish are not timed",
@@ -59,6 +52,16 @@ PLAN_FIRINGS = Counter("orbit_plan_firings_total", "Plan firings, by status", ["
 
 WEBHOOKS = Counter("orbit_webhook_deliveries_total", "Task webhook delivery attempts, by result", ["result"])
 OUTBOX_ENTRIES = Counter("orbit_outbox_entries_total", "Attempts to send outbox entries, by result", ["result"])
+
+
+class TokenOwner(NamedTuple):
+    """Whose token a request has: the application's ID, and the names for the access log."""
+
+    application_id: str
+    application: str
+    namespace: str
+    credential: str
+    credential_id: str
 
 
 def should_log(*failure: str) -> bool:

@@ -62,34 +62,49 @@ groups:
   - name: orbit-work
     rules:
       - alert: OrbitStarving
-        expr: 'max(orbit_starving_tiers) > 0'
+        expr: 'max by (application, namespace, queue) (orbit_starving) > 0'
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value }} priorities are starving'
-          description: 'Their oldest task has waited longer than ORBIT_STARVATION_ALERT_MS.'
+          summary: 'Tasks are starving in {{ $labels.application }} / {{ $labels.namespace }} / {{ $labels.queue }}'
+          description: 'The oldest task of a priority has waited longer than ORBIT_STARVATION_ALERT_MS.'
           runbook: docs/production/runbook.md#orbitstarving
+      # A queue that is busy with long tasks starts none either, so running tasks excuse it while other queues work.
       - alert: OrbitWorkStandsStill
         expr: |-
-          sum(
-            max by (application, namespace, queue, priority) (orbit_backlog_tasks)
-            * on (application, namespace, queue) group_left ()
-            (1 - max by (application, namespace, queue) (orbit_queue_paused))
-          ) > 0 and sum(increase(orbit_attempts_started_total[10m])) == 0
-        for: 5m
+          max by (application, namespace, queue) (orbit_starving) > 0
+          unless max by (application, namespace, queue) (orbit_queue_paused) > 0
+          unless sum by (application, namespace, queue) (increase(orbit_task_wait_seconds_count[10m])) > 0
+          unless (
+            max by (application, namespace, queue) (max_over_time(orbit_queue_running[2m])) > 0
+            and on () sum(increase(orbit_attempts_started_total[10m])) > 0
+          )
+        for: 2m
         labels: {severity: page}
         annotations:
-          summary: 'Tasks are waiting but none are starting'
-          description: 'Queues that are not paused have due tasks, and no task has started for ten minutes.'
+          summary: 'No task is starting in {{ $labels.application }} / {{ $labels.namespace }} / {{ $labels.queue }}'
+          description: 'The queue is not paused and has starving tasks, and none has started for ten minutes.'
           runbook: docs/production/runbook.md#orbitworkstandsstill
       - alert: OrbitWaitsLong
-        expr: 'histogram_quantile(0.95, sum by (le) (rate(orbit_task_wait_seconds_bucket[15m]))) > 300'
+        expr: |-
+          histogram_quantile(0.95, sum by (application, namespace, queue, le) (rate(orbit_task_wait_seconds_bucket[15m]))) > 300
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: 'Queue wait (p95) is above five minutes'
-          description: 'Measured from when a task is due until it starts, across all queues.'
+          summary: 'Tasks wait long in {{ $labels.application }} / {{ $labels.namespace }} / {{ $labels.queue }}'
+          description: 'The p95 of the time from when a task is due until it starts is above five minutes.'
           runbook: docs/production/runbook.md#orbitwaitslong
+      - alert: OrbitTasksFail
+        expr: |-
+          (sum by (application, namespace, queue, handler) (increase(orbit_tasks_ended_total{state="FAILED"}[15m])) >= 5)
+          / sum by (application, namespace, queue, handler) (increase(orbit_tasks_ended_total{state=~"SUCCEEDED|FAILED"}[15m]))
+          > 0.25
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.handler }} keeps failing in {{ $labels.application }} / {{ $labels.namespace }} / {{ $labels.queue }}'
+          description: '{{ $value | humanizePercentage }} of its tasks failed permanently in the last 15 minutes.'
+          runbook: docs/production/runbook.md#orbittasksfail
       - alert: OrbitQueuesRefuse
         expr: 'sum by (code) (increase(orbit_tasks_rejected_total{code=~"QUEUE_FULL|APPLICATION_FULL"}[10m])) > 0'
         for: 10m

@@ -36,6 +36,7 @@ The node sends these lines:
 
 import asyncio
 import json
+import logging
 import os
 import select
 import signal
@@ -73,6 +74,7 @@ from tasks_app.domain.upkeep.identity import database_id
 from tasks_app.management.arguments import as_command_errors
 from tasks_app.management.credential_files import refresh_policy
 from tasks_app.models import Application
+from tasks_app.observability import task_metrics
 from tasks_app.observability.database_messages import safe_message
 from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.driver_errors import refuses_login
@@ -110,6 +112,8 @@ class Command(BaseCommand):
                 _set_up(setup)
         watch_login(parent.report_refused_login)  # This is called if the database later keeps refusing the login.
         _trust_project(setup)
+        if settings.ORBIT.log_level == "WARNING":  # The worker prints its failed tasks to the same console.
+            task_metrics.logger.setLevel(logging.ERROR)
         guard.install()  # From now on, transactions are refused if the database is a copy or is being recovered.
         connection.close()
         self._serve(parent, listener_descriptor=setup["listener"])

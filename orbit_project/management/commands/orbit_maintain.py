@@ -9,7 +9,7 @@ from django.core.management.base import BaseCommand
 from lifecycle_app.domain.ownership import new_process_owner
 from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
-from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, loops
+from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting, loops, naming
 from orbit_project.serving.outboxes import relay as outbox_relay
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
@@ -33,8 +33,8 @@ class Command(BaseCommand):
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)
             maintenance = [*loops(), *outbox_relay.loops()]
-            counts = counting()  # This loop stores counters, also when it stops, so it is stopped last.
-            for loop in (*maintenance, counts):
+            counts = [counting(), naming()]  # These also record when they stop, so they are stopped last.
+            for loop in (*maintenance, *counts):
                 loop.start()
             # The lifecycle app tracks downloads. `recover_first` resolves those that crashed processes have left open.
             order = StartOrder()
@@ -49,4 +49,4 @@ class Command(BaseCommand):
             runner.run(stop.wait())
             stop_all(maintenance, wait_seconds=STOP_SECONDS)
             lifecycle.stop()
-            counts.stop(wait_seconds=COUNTING_STOP_SECONDS)
+            stop_all(counts, wait_seconds=COUNTING_STOP_SECONDS)

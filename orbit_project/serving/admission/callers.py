@@ -20,66 +20,67 @@ from hashlib import sha256
 
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http.messages import Head
+from tasks_app.observability.telemetry import TokenOwner
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 
 class Callers:
-    """A cache of the application of each token. Use it only from the event loop.
+    """A cache of the owner of each token. Use it only from the event loop.
 
-    `application_of(token)` runs in a thread of `pool` and returns an application id, or None for an invalid token.
+    `owner_of(token)` runs in a thread of `pool`, and returns None for an invalid token.
     """
 
-    def __init__(self, pool: BoundedPool, application_of: Callable[[str], str | None]) -> None:
+    def __init__(self, pool: BoundedPool, owner_of: Callable[[str], TokenOwner | None]) -> None:
         self._pool = pool
-        self._application_of = application_of
-        # Maps a token's digest to its application and refresh time, least recently used first.
-        self._cache: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        self._owner_of = owner_of
+        # Maps a token's digest to its owner and refresh time, least recently used first.
+        self._cache: OrderedDict[bytes, tuple[TokenOwner, float]] = OrderedDict()
         # Maps the digest of each token that is being looked up to the callbacks that wait for the result.
-        self._pending_lookups: dict[bytes, list[Callable[[str], None]]] = {}
+        self._pending_lookups: dict[bytes, list[Callable[[TokenOwner | None], None]]] = {}
 
-    def identify(self, head: Head, callback: Callable[[str], None]) -> None:
-        """Calls `callback` with the caller's pool key, immediately or after a thread has looked up the token.
+    def identify(self, head: Head, callback: Callable[[TokenOwner | None], None]) -> None:
+        """Calls `callback` with the token's owner or None, immediately or after a thread has looked up the token.
 
         Raises PoolSaturated if the address has too many lookups waiting.
         """
         address = head.caller.address
         scheme, _, token = (head.header("authorization") or "").partition(" ")
         if scheme.lower() != "bearer" or not token:
-            callback(address)
+            callback(None)
             return
         digest = sha256(token.encode("latin-1")).digest()
         if digest in self._cache:
             self._cache.move_to_end(digest)
-            application, stale_at = self._cache[digest]
+            owner, stale_at = self._cache[digest]
             if stale_at <= time.monotonic() and digest not in self._pending_lookups:
                 # With `key=None`, the lookup counts against no caller's share. Otherwise the holder of a stolen token
                 # could block the refresh by keeping the share of its address full. If the pool is full, the next
                 # request tries again.
                 with contextlib.suppress(PoolSaturated):
-                    self._look_up(token, digest, address, key=None)
-            callback(application)
+                    self._look_up(token, digest, key=None)
+            callback(owner)
         else:
             if digest not in self._pending_lookups:
-                self._look_up(token, digest, address, key=address)
+                self._look_up(token, digest, key=address)
             self._pending_lookups[digest].append(callback)
 
-    def _look_up(self, token: str, digest: bytes, address: str, *, key: str | None) -> None:
+    def _look_up(self, token: str, digest: bytes, *, key: str | None) -> None:
         """Starts the lookup of a token in the pool, on the share of `key`. Raises PoolSaturated."""
-        future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=key))
+        future = asyncio.wrap_future(self._pool.submit(partial(self._owner_of, token.strip()), key=key))
         self._pending_lookups[digest] = []
-        future.add_done_callback(partial(self._on_lookup_done, digest, address))
+        future.add_done_callback(partial(self._on_lookup_done, digest))
 
-    def _on_lookup_done(self, digest: bytes, address: str, future: asyncio.Future[str | None]) -> None:
-        """Caches the token's application, and calls the waiting callbacks with it, or else with `address`."""
-        # If the lookup has failed, the application that was cached before stays in use.
-        application, _ = self._cache.pop(digest, (None, 0))
+    def _on_lookup_done(self, digest: bytes, future: asyncio.Future[TokenOwner | None]) -> None:
+        """Caches the token's owner, and calls the waiting callbacks with it."""
+        # If the lookup has failed, the owner that was cached before stays in use.
+        owner, _ = self._cache.pop(digest, (None, 0))
         if (error := future.exception()) is None:
-            application = future.result()
+            owner = future.result()
         else:
             telemetry.caller_unknown(error)  # the request itself will get the database error
-        if application is not None:
-            self._cache[digest] = application, time.monotonic() + server_limits.CALLER_CACHE_SECONDS
+        if owner is not None:
+            self._cache[digest] = owner, time.monotonic() + server_limits.CALLER_CACHE_SECONDS
             if len(self._cache) > server_limits.CALLERS_KNOWN_MAX:
                 self._cache.popitem(last=False)
         for callback in self._pending_lookups.pop(digest):
-            callback(application or address)
+            callback(owner)

@@ -36,6 +36,7 @@ from orbit_project.serving.http import refusals
 from orbit_project.serving.http.messages import Response
 from tasks_app import limits
 from tasks_app.api.requests import long_polling
+from tasks_app.observability.telemetry import TokenOwner
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class HttpFront:
             exchange.fail(error)
 
     def _route(self, exchange: OrbitRequest) -> None:
-        # `callers.identify` calls its callback with the key, at once or after it has looked up the request's token.
+        # `callers.identify` calls its callback with the owner, at once or after it has looked up the request's token.
         head, path = exchange.head, exchange.head.path
         if (head.header("upgrade") or "").strip().lower() == "websocket":
             self.callers.identify(head, partial(self._upgrade, exchange))
@@ -118,11 +119,12 @@ class HttpFront:
     def _serves_during_drain(self, path: bytes) -> bool:
         return path == METRICS_PATH or (self._is_api_open and path.startswith(API_PREFIX))
 
-    def _call_api(self, exchange: OrbitRequest, key: str) -> None:
+    def _call_api(self, exchange: OrbitRequest, owner: TokenOwner | None) -> None:
+        key = exchange.identify(owner)
         self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, key, self.api_pool))
 
-    def _upgrade(self, exchange: OrbitRequest, key: str) -> None:
-        self._admit(exchange, key, Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
+    def _upgrade(self, exchange: OrbitRequest, owner: TokenOwner | None) -> None:
+        self._admit(exchange, exchange.identify(owner), Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
 
     def _admit(self, exchange: OrbitRequest, key: str, kind: Kind, work: Callable[[], None]) -> None:
         """Runs `work` when the throttle allows it, unless the client has disconnected by then."""

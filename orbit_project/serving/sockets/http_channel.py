@@ -39,6 +39,7 @@ from tasks_app.errors import Internal, InvalidArgument
 
 if TYPE_CHECKING:
     from orbit_project.serving.sockets.daphne_server import OrbitServer
+    from tasks_app.observability.telemetry import TokenOwner
 
 BATCH_PATH = b"/v1/tasks:batch"
 NO_BODY_STATUSES = frozenset({204, 304})
@@ -57,6 +58,7 @@ class OrbitRequest(http.Request):
         super().__init__(channel, *args)
         self.server: OrbitServer = channel.factory.server
         self.gone = False  # the client disconnected, so the response is discarded
+        self._owner: TokenOwner | None = None  # for the log
         self._started_at = time.monotonic()
         self._body_bytes = 0  # taken from the server's budget for uploads
         self._gone_callbacks: list[Callable[[], object]] = []
@@ -120,6 +122,11 @@ class OrbitRequest(http.Request):
         self._body_bytes = 0
 
     # -- The exchange
+
+    def identify(self, owner: TokenOwner | None) -> str:
+        """Records whose token the request has. Returns the caller's key: its application's ID, or else its address."""
+        self._owner = owner
+        return self.head.caller.address if owner is None else owner.application_id
 
     def set_caller(self, caller: str) -> None:
         """Records whose connection this is, so that a busy event loop can take turns among callers when it reads."""
@@ -227,6 +234,7 @@ class OrbitRequest(http.Request):
             self.server.exchanges.discard(self)
             telemetry.access(
                 self.head,
+                self._owner,
                 status=self.code if self.startedWriting else telemetry.STATUS_UNANSWERED,
                 response_headers=self._response_headers,
                 response_bytes=self.sentLength,

@@ -42,6 +42,7 @@ from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
 from tasks_app.models import ActorKind, Credential, CredentialQueue, Namespace, Queue
 from tasks_app.observability import telemetry
+from tasks_app.observability.telemetry import TokenOwner
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy
 
@@ -160,17 +161,24 @@ def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
     return principals
 
 
-def application_of(token: str) -> str | None:
-    """Returns the ID of the application that a token belongs to, or None if the token is not valid.
+def owner_of(token: str) -> TokenOwner | None:
+    """Returns whose token it is, or None if the token is not valid.
 
     The server calls this to share its capacity among the applications. Requests with a revoked token must not count
     against the share of that token's application, so they get None too.
     """
+    owner_sql = (
+        "SELECT a.application_id, a.name, n.name, c.name, c.credential_id FROM orbit_credential c"
+        " JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
+        " JOIN orbit_application a ON a.application_id = n.application_id WHERE c.token_digest = %s"
+    )
     with reading() as tx:
+        principals, owners = tx.queries(_token_query(tx, token), (owner_sql, [token_digest(token)]))
         try:
-            return principal_of(tx, tx.rows(*_token_query(tx, token))).application_id
+            principal_of(tx, principals, queue_ids=())
         except Unauthenticated:
             return None
+    return TokenOwner._make(owners[0])
 
 
 _record_again_at = 0.0  # in monotonic seconds: after an error, `_record_use` does nothing until then

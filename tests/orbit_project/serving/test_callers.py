@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from orbit_project.serving.admission.callers import Callers
-from tasks_app.domain.tenants.credentials import application_of
+from tasks_app.domain.tenants.credentials import owner_of
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tests.orbit_project.serving.conftest import RawConnection, StartNode, answered, head
 from tests.support.api import Api, task_request
@@ -104,7 +104,7 @@ def test_what_is_sent_with_a_revoked_token_soon_counts_against_its_address(tenan
     """Else whoever stole a token could have its application throttled for ever."""
     monkeypatch.setattr("orbit_project.serving.server_limits.CALLER_CACHE_SECONDS", 0)
     pool = BoundedPool("p", threads=2, waiting_max=4)
-    callers = Callers(pool, application_of)
+    callers = Callers(pool, owner_of)
     request = SimpleNamespace(caller=SimpleNamespace(address="address"), header=lambda name: f"Bearer {tenant.token}")
 
     async def caller() -> str:
@@ -113,7 +113,8 @@ def test_what_is_sent_with_a_revoked_token_soon_counts_against_its_address(tenan
             callers.identify(request, told.set_result)
         except PoolSaturated:  # as for any stranger
             return "address"
-        return await told
+        owner = await told
+        return owner.application_id if owner else "address"
 
     with asyncio.Runner() as loop:
         assert loop.run(caller()) == tenant.application_id

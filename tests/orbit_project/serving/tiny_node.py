@@ -29,6 +29,7 @@ from orbit_project.serving.admission import throttle
 from orbit_project.serving.sockets.event_loop import SOCKETS
 from tasks_app import limits
 from tasks_app.api.requests import long_polling
+from tasks_app.observability.telemetry import TokenOwner
 from tasks_app.runtime import hints
 from tasks_app.runtime.overload import Load
 from workers_app.hint_relay import HintRelay
@@ -218,7 +219,7 @@ def main(
         websocket_application=websocket,
         websocket_paths={b"/v1/socket": limits.FRAME_BYTES_MAX, b"/v1/echo/wide": limits.FRAME_BYTES_MAX + 5},
         changed=lambda held: {wait.key for wait in held if State.revision > wait.seen},
-        application_of=lambda token: token if token.startswith("tenant-") else None,
+        owner_of=lambda token: TokenOwner(token, token, "", "", "") if token.startswith("tenant-") else None,
         relay=HintRelay(),
         throttle=throttle.Throttle(Load()),
     )

@@ -23,6 +23,7 @@ from tasks_app.domain.tasks.workflows import waits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
 from tasks_app.observability import telemetry
+from tasks_app.observability.task_metrics import recorder
 from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait
 from tasks_app.rules.endings import Ending, Report, ending_of
 from tasks_app.shared.backoff import jitter_of
@@ -188,7 +189,7 @@ def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> N
     """Records the attempt's run time after the commit, or counts its lost lease."""
     if item.outcome is not Report.LEASE_ENDED:
         run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
-        tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
+        tx.after_commit(lambda: recorder.ran((row.queue_id, row.handler_ref), run_seconds))
     elif ending.losses > row.losses:
         tx.after_commit(telemetry.LEASES_LOST.inc)
 

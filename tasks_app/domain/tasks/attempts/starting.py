@@ -34,6 +34,7 @@ from tasks_app.domain.tenants.credentials import Principal, principal_of, princi
 from tasks_app.errors import Unauthenticated
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.observability import tallies, telemetry
+from tasks_app.observability.task_metrics import recorder
 from tasks_app.rules.attempt_items import Answer, Result, Starter, StartItem
 from tasks_app.states import Action, EventType, TaskState
 
@@ -317,7 +318,7 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
 
     def record_metrics() -> None:
         telemetry.STARTED.inc()
-        telemetry.WAIT_SECONDS.observe(waited_us / US_PER_SECOND)
+        recorder.waited((row.queue_id, row.handler_ref), waited_us / US_PER_SECOND)
         tallies.count(EventType.STARTED, row.queue_id, row.handler_ref, waited_us=waited_us)
 
     ledger.tx.after_commit(record_metrics)

@@ -41,6 +41,7 @@ from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.records import inquiry_rows, tags
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.observability import tallies, telemetry
+from tasks_app.observability.task_metrics import Ended, recorder
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
 from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.hints import Hint, HintKind, publish
@@ -101,7 +102,7 @@ class Ledger:
         self._resources = resource_keys.Changes()  # to the permits and the waiting tasks of resource keys
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
-        self._ended: list[TaskState] = []  # for the metrics
+        self._ended: list[Ended] = []  # for the metrics and the log
         self._failed: list[str] = []  # the tasks to report to failure watches
         self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns, by task
         self._counted: list[_CountedEvent] = []
@@ -140,7 +141,8 @@ class Ledger:
             self._notify_parent(task)
             self._note_for_failure_watches(task, to, columns)
         if to in FINAL_STATES or to is TaskState.UNKNOWN:
-            self._ended.append(to)
+            key = (task.queue_id, task.handler_ref)
+            self._ended.append(Ended(key, task.task_id, to, task.attempts, columns.get("error_code")))
 
         self._write(task, columns, event, data)
         self._count(task, before, to)
@@ -553,11 +555,11 @@ def _ready_lane(task: TaskRow) -> Lane:
     return Lane.OPEN if task.resource_ref is None else Lane.HELD
 
 
-def _announce(hints: list[Hint], ended: list[TaskState], counted: list[_CountedEvent]) -> None:
+def _announce(hints: list[Hint], ended: list[Ended], counted: list[_CountedEvent]) -> None:
     """Publishes the hints and records the metrics of a committed flush."""
     publish(*hints)
-    for state in ended:
-        telemetry.ENDED.labels(state=state).inc()
+    for task in ended:
+        recorder.ended(task)
     for counted_event in counted:
         tallies.count(*counted_event)
         if counted_event.event is EventType.RETRY_SCHEDULED:

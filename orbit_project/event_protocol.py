@@ -86,8 +86,8 @@ _QUERY: Final = request_object(
     events=described(BOOLEAN, "Send `task.event`. The default is true."),
     operations=described(BOOLEAN, "Also send `operation.status`. Needs `operations:read`."),
     depth=described(
-        {**array_of(ref("Id")), "maxItems": DEPTH_QUEUES_MAX},
-        "Also send `queue.depth` for this queue. Can be repeated. Needs `queues:read`.",
+        {**array_of(STRING), "maxItems": DEPTH_QUEUES_MAX},
+        "Also send `queue.depth` for the queue with this name or ID. Can be repeated. Needs `queues:read`.",
     ),
 )
 

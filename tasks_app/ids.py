@@ -4,6 +4,7 @@ import os
 import re
 import threading
 
+NO_ID = "0" * 32  # It is never issued, so no object has it.
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _lock = threading.Lock()
 _last = 0  # the stamp of this process's latest id

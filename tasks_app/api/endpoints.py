@@ -29,18 +29,21 @@ from tasks_app.api.description.openapi import operation, operation_of
 from tasks_app.api.description.schema_components import COMPONENTS
 from tasks_app.api.requests.context import RequestContext, context_of, header_values
 from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
-from tasks_app.api.requests.query import Query, parse_query, require_id
+from tasks_app.api.requests.query import Query, parse_query, require_id, require_name
 from tasks_app.api.responses import envelope
 from tasks_app.api.responses.errors import JSON, refuse
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import ActorKind
 from tasks_app.rules.submission_request import check_idempotency_key
-from tasks_app.wire.json_fields import Fields, read_object
+from tasks_app.shared.declarations import Message
+from tasks_app.wire.json_fields import Fields, read_message, read_object
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
 T = TypeVar("T")
+M = TypeVar("M", bound=Message)
 _METHODS: Final = ("GET", "HEAD", "POST", "PATCH", "DELETE", "PUT")
 _MEDIA_TYPE: Final = re.compile(
     r'[ \t]*application/json[ \t]*(;[ \t]*charset=(utf-8|"utf-8")[ \t]*)?', re.ASCII | re.IGNORECASE
@@ -90,10 +93,14 @@ class Endpoint(APIView):
         if length > 0:
             _check_media_type(http)
         for name, value in kwargs.items():  # the parameters in the path
-            if name.endswith("_id"):
+            if name == "queue_id":
+                require_name(name, value)
+            elif name.endswith("_id"):
                 require_id(name, value)
         self.query = parse_query(http.META.get("QUERY_STRING", ""), declared.query_parameters)
         self.document = _parse_body(http, declared, has_body=length > 0)
+        if "queue_id" in kwargs:  # It may be the queue's name. REST framework passes `self.kwargs` to the method.
+            (self.kwargs["queue_id"],) = queues.ids_of(self.principal, [kwargs["queue_id"]]).values()
 
     def _set_principal(self) -> None:
         """Authenticates the request, and checks that its credential has the operation's actions.
@@ -119,6 +126,22 @@ class Endpoint(APIView):
         """Returns the fields of the body. Rejects missing and unknown fields, according to the operation's schema."""
         schema = COMPONENTS[self.operation.body_schema]
         return read_object(self.document, required=schema.get("required", ()), optional=schema["properties"])
+
+    def body(self, declaration: type[M]) -> M:
+        """Returns the body, which the operation declares as this class. Raises InvalidArgument or PayloadTooLarge."""
+        return read_message(self.document, declaration)
+
+    def queue_id(self, queue: str | None, queue_id: str | None) -> str | None:
+        """Returns the ID of the queue that a request names in either way, if it names one."""
+        if queue is None:
+            return queue_id
+        if queue_id is not None:
+            raise errors.InvalidArgument.field("queue", "must not be given together with queue_id")
+        return queues.id_of(self.principal, queue)
+
+    def queue_filter(self) -> str | None:
+        """Returns the ID of the queue in the parameters `QUEUE_FILTER`, if there is one."""
+        return self.queue_id(self.query.name("queue"), self.query.identity("queue_id"))
 
     def idempotency_key(self) -> str:
         """Returns the validated `Idempotency-Key` header, which is required."""

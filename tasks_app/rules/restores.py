@@ -8,12 +8,10 @@ microseconds. Such a *raised token* exceeds every token issued before, even if t
 task reaches so high a token by being claimed, so a raised token also marks its task.
 """
 
-import re
 from typing import Final
 
 RESTORED: Final = "RESTORED"  # the error code of a task that is UNKNOWN for this reason
 _RAISED_TOKEN_MIN: Final = 10**15  # Any time since 2001, in microseconds, is at least this.
-RAISED_TOKEN: Final = re.compile(r"[1-9][0-9]{15}")  # a raised token as text: 16 digits
 
 
 def may_have_run(fencing_token: int) -> bool:

@@ -3,8 +3,11 @@
 from dataclasses import dataclass, field
 from typing import Final, Self
 
+from msgspec.structs import astuple
+
 from tasks_app import limits
 from tasks_app.instants import US_PER_MS
+from tasks_app.shared.task_fields import Retry
 from tasks_app.states import RetryMode
 
 
@@ -12,8 +15,7 @@ from tasks_app.states import RetryMode
 class RetryPolicy:
     """Whether and when a failed attempt is repeated, with every default filled in.
 
-    `mode` is the text that was sent, and `written` names the members that the request had. Validation
-    (`submission_request.semantic_fault`) uses them to refuse an unknown mode, and a backoff with the mode NEVER.
+    `sent` is the member of the request that it was read from, if any.
     """
 
     mode: str
@@ -21,20 +23,22 @@ class RetryPolicy:
     initial_backoff_ms: int
     max_backoff_ms: int
     multiplier: int
-    written: frozenset[str] = field(default=frozenset(), compare=False)
+    sent: Retry | None = field(default=None, compare=False)
 
     @classmethod
-    def safe(
-        cls,
-        *,
-        max_attempts: int = limits.RETRY_ATTEMPTS_DEFAULT,
-        initial_backoff_ms: int = limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT,
-        max_backoff_ms: int | None = None,
-        multiplier: int = limits.RETRY_MULTIPLIER_DEFAULT,
-    ) -> Self:
-        if max_backoff_ms is None:
-            max_backoff_ms = max(limits.RETRY_MAX_BACKOFF_MS_DEFAULT, initial_backoff_ms)
-        return cls(RetryMode.SAFE, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)
+    def of(cls, retry: Retry) -> Self:
+        mode, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier = astuple(retry.with_defaults())
+        return cls(mode, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier, sent=retry)
+
+    @classmethod
+    def safe(cls, **numbers: int) -> Self:
+        return cls(*astuple(Retry(RetryMode.SAFE, **numbers).with_defaults()))
+
+    def as_member(self) -> Retry:
+        """Returns the policy as the member `retry` of a request or a document."""
+        if self.mode == RetryMode.NEVER:
+            return Retry(RetryMode.NEVER.value)
+        return Retry(str(self.mode), self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier)
 
 
 NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0, max_backoff_ms=0, multiplier=1)

@@ -1,6 +1,6 @@
 """Parses and validates a submitted task, and computes the digest that identifies a repeated submission.
 
-Validation has three stages:
+`shared/task_fields.py` declares its fields. Validation has three stages:
 - Structure (`read_task`, `read_batch`): fields, JSON types, `null` and encodings. An error rejects a whole batch.
 - Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
 - Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
@@ -15,145 +15,94 @@ Some results depend on the namespace's priority policy, AGED or STRICT, because 
 import hashlib
 import json
 import re
-import sys
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Final
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+from msgspec.structs import asdict, replace
 
 from tasks_app import limits
-from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge
-from tasks_app.instants import US_PER_MS
-from tasks_app.rules.debounce import Debounce, OpenGroup, check_debounce, due_at, read_debounce
-from tasks_app.rules.restores import RAISED_TOKEN
+from tasks_app.errors import InvalidArgument, OrbitError
+from tasks_app.ids import NO_ID
+from tasks_app.instants import US_PER_MS, parse_rfc3339
+from tasks_app.rules.debounce import OpenGroup, due_at
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.shared import call_digests
+from tasks_app.shared.declarations import Message, between, child_path, count, form, value_faults
+from tasks_app.shared.decoding import text_of
 from tasks_app.shared.outbox.bursts import remaining_wait_ms
-from tasks_app.shared.tags import TAGS_MAX
-from tasks_app.states import Policy, RetryMode
-from tasks_app.wire.json_fields import Faults, Fields, read_object, read_string
-from tasks_app.wire.printable import printable_fault
-from tasks_app.wire.strict_json import JsonNode, canonical, child_path, parse_document
+from tasks_app.shared.task_fields import CONTINUE as CONTINUE
+from tasks_app.shared.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
+from tasks_app.states import Policy
+from tasks_app.wire.json_fields import Faults, error_of, read_structure
+from tasks_app.wire.strict_json import JsonNode, canonical, canonical_of_plain, parse_document
 
-REQUIRED: Final = ("queue_id", "handler", "handler_version", "payload_version", "payload")
-OPTIONAL: Final = (
-    "priority",
-    "available_at",
-    "delay_ms",
-    "expires_in_ms",
-    "attempt_timeout_ms",
-    "retry",
-    "resource_key",
-    "parent_task_id",
-    "parent_fencing_token",
-    "undo",
-    "restore_token",
-    "fairness_key",
-    "debounce",
-    "unique_key",
-    "sensitive",
-    "tags",
-    "sequence_key",
-    "sequence_on_failure",
-)
-# The values of `sequence_on_failure`: whether a sequence stops or continues after this task has failed.
-HALT: Final = "halt"
-CONTINUE: Final = "continue"
-_RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
-_KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
+_KEY: Final = re.compile(rf"[!-~]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"
 _DIGEST_FORM: Final = b"orbit submit 1\n"  # must change if the canonical form changes
+# The members in which a repeated submission may differ from the first. The queue is compared by its ID.
+_NOT_COMPARED: Final = ("queue", "tags", "parent_fencing_token", "undo", "restore_token")
+_COMPARED: Final = tuple(name for name in TaskRequest.__struct_fields__ if name not in _NOT_COMPARED)
 
 
-@dataclass(frozen=True)
-class SubmitRequest:
-    """A parsed task object, not yet validated. `None` means omitted; instants are microseconds, durations milliseconds.
+class SubmitRequest(TaskRequest, kw_only=True):
+    """A parsed task, not yet validated, with four members in the form that the domain uses.
 
-    `payload` is the JSON text exactly as sent. `path` is the object's path in its document; `payload_digest` is
-    the digest of the payload's canonical form (computed from `payload` where it was not given).
+    Change it with `msgspec.structs.replace`.
     """
 
-    queue_id: str
-    handler: str
-    handler_version: str
-    payload_version: str
-    payload: str
-    priority: int | None = None
-    available_at: int | None = None
-    delay_ms: int | None = None
-    expires_in_ms: int | None = None
-    attempt_timeout_ms: int | None = None
-    retry: RetryPolicy = NEVER
-    resource_key: str | None = None
-    parent_task_id: str | None = None
-    parent_fencing_token: str | None = None
-    fairness_key: str | None = None
-    debounce: Debounce | None = None
-    unique_key: str | None = None
-    # Set if the submitting task may have run before the database was restored from a backup. The value is that task's
-    # fencing token (`restores.py`). It is not in the digest.
-    restore_token: str | None = None
-    sensitive: bool | None = None
-    tags: tuple[str, ...] = ()  # not in the digest
-    sequence_key: str | None = None
-    sequence_on_failure: str | None = None
-    undo: bool = False  # The child undoes the work of its canceled parent. It is not in the digest.
-    path: str = field(default="", compare=False)
-    payload_digest: bytes = field(default=b"", compare=False, repr=False)
+    queue_id: str  # `NO_ID` until `queues.with_ids` has found the queue that `queue` names
+    payload: Annotated[str, PAYLOAD_SIZE]  # type: ignore[assignment]  # the JSON text exactly as sent
+    available_at: int | None = None  # type: ignore[assignment]  # microseconds
+    retry: RetryPolicy = NEVER  # type: ignore[assignment]
+    path: str = ""  # of the task in its document
+    payload_digest: bytes = b""  # of the payload's canonical form; computed from `payload` if it is empty
 
 
-def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest:
-    """Parses the task object at `node`, which may not have the members `without`. Raises for structural faults."""
-    fields = read_object(node, required=REQUIRED, optional=[name for name in OPTIONAL if name not in without])
-    payload = fields.required_node("payload")
-    return SubmitRequest(
-        queue_id=fields.required_identity("queue_id"),
-        handler=fields.required_string("handler"),
-        handler_version=fields.required_string("handler_version"),
-        payload_version=fields.required_string("payload_version"),
-        payload=payload.raw,
-        priority=fields.integer("priority"),
-        available_at=fields.instant("available_at"),
-        delay_ms=fields.integer("delay_ms"),
-        expires_in_ms=fields.integer("expires_in_ms"),
-        attempt_timeout_ms=fields.integer("attempt_timeout_ms"),
-        retry=_read_retry(fields.object("retry", required=("mode",), optional=_RETRY_OPTIONAL)),
-        resource_key=fields.string("resource_key"),
-        parent_task_id=fields.identity("parent_task_id"),
-        parent_fencing_token=fields.string("parent_fencing_token"),
-        undo=bool(fields.boolean("undo")),
-        restore_token=fields.string("restore_token"),
-        fairness_key=fields.string("fairness_key"),
-        debounce=read_debounce(fields),
-        unique_key=fields.string("unique_key"),
-        sensitive=fields.boolean("sensitive"),
-        tags=_read_tags(fields),
-        sequence_key=fields.string("sequence_key"),
-        sequence_on_failure=fields.string("sequence_on_failure"),
-        path=node.path,
-        payload_digest=hashlib.sha256(canonical(payload)).digest(),
-    )
+class BatchEntry(Message):
+    idempotency_key: Annotated[str, form(_KEY.pattern, _KEY_RULE)]
+    task: TaskRequest
+
+
+class BatchRequest(Message):
+    items: Annotated[list[BatchEntry], count(limits.BATCH_ITEMS_MIN, limits.BATCH_ITEMS_MAX)]
+
+
+def read_task(node: JsonNode) -> SubmitRequest:
+    """Parses the task object at `node`. Raises for structural faults."""
+    return request_of(read_structure(node, TaskRequest), node.path, node.plain)
 
 
 def read_batch(document: JsonNode) -> list[tuple[str, SubmitRequest]]:
     """Parses `POST /v1/tasks:batch` into (idempotency key, request) pairs. Raises for structural faults."""
-    items = read_object(document, required=("items",)).required_elements(
-        "items", at_least=limits.BATCH_ITEMS_MIN, at_most=limits.BATCH_ITEMS_MAX
-    )
     requests: list[tuple[str, SubmitRequest]] = []
     index_by_key: dict[str, int] = {}
-    for index, item in enumerate(items):
-        fields = read_object(item, required=("idempotency_key", "task"))
-        key = fields.required_string("idempotency_key")
-        field_path = fields.path("idempotency_key")
-        if _KEY.fullmatch(key) is None:
-            raise InvalidArgument.field(field_path, _KEY_RULE)
-        if key in index_by_key:
-            raise InvalidArgument.field(
-                field_path, f"duplicates the key of items[{index_by_key[key]}]", first=index_by_key[key]
-            )
-        index_by_key[key] = index
-        requests.append((key, read_task(fields.required_node("task"))))
+    for index, item in enumerate(read_structure(document, BatchRequest).items):
+        first = index_by_key.setdefault(item.idempotency_key, index)
+        if first != index:
+            reason = f"duplicates the key of items[{first}]"
+            raise InvalidArgument.field(f"items[{index}].idempotency_key", reason, first=first)
+        request = request_of(item.task, f"items[{index}].task", document.plain["items"][index]["task"])
+        requests.append((item.idempotency_key, request))
     return requests
+
+
+def request_of(task: Message, path: str, plain: dict[str, Any]) -> SubmitRequest:
+    """Converts a `TaskRequest`, or a part of one. `plain` is its `JsonNode.plain`. Raises for structural faults."""
+    members = asdict(task)
+    if members["queue_id"] is None and members["queue"] is None:
+        raise InvalidArgument.field(child_path(path, "queue_id"), "is required, unless queue is given")
+    if members["queue_id"] is not None and members["queue"] is not None:
+        raise InvalidArgument.field(child_path(path, "queue"), "must not be given together with queue_id")
+    if members.get("available_at") is not None:
+        try:
+            members["available_at"] = parse_rfc3339(members["available_at"])
+        except ValueError as fault:
+            raise InvalidArgument.field(child_path(path, "available_at"), str(fault)) from None
+    members["queue_id"] = members["queue_id"] or NO_ID
+    members["payload"] = text_of(members["payload"])
+    members["retry"] = NEVER if members["retry"] is None else RetryPolicy.of(members["retry"])
+    payload_digest = hashlib.sha256(canonical_of_plain(plain["payload"])).digest()
+    return SubmitRequest(**members, path=path, payload_digest=payload_digest)
 
 
 def check_idempotency_key(values: Sequence[str]) -> str:
@@ -167,44 +116,10 @@ def check_idempotency_key(values: Sequence[str]) -> str:
 
 def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     """Returns one error with all invalid values of the request, in a namespace of that policy, or None."""
-    if len(request.payload.encode("utf-8")) > limits.PAYLOAD_BYTES_MAX:
-        field_path = child_path(request.path, "payload")
-        rule = f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent"
-        return PayloadTooLarge.about(field_path, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
-    faults = Faults(request.path)
-    for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key", "unique_key"):
-        value: str | None = getattr(request, name)
-        if value is not None and (reason := printable_fault(value, length_max=limits.NAME_LENGTH_MAX)):
-            faults.add(name, reason)
-    _check_tags(request.tags, faults)
-    _check_sequence(request, faults)
-    faults.range("priority", request.priority, *priority_range(policy))
-    faults.range("delay_ms", request.delay_ms, 0, limits.HORIZON_MS_MAX)
-    faults.range("expires_in_ms", request.expires_in_ms, 1, limits.HORIZON_MS_MAX)
-    timeout_range = limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX
-    faults.range("attempt_timeout_ms", request.attempt_timeout_ms, *timeout_range)
-
-    # The next rules are about members that exclude or require each other.
-    if request.available_at is not None and request.delay_ms is not None:
-        faults.add("delay_ms", "must not be given together with available_at")
-    if request.debounce is not None:
-        check_debounce(request.debounce, faults.inside("debounce"))
-        if request.available_at is not None or request.delay_ms is not None:
-            faults.add("debounce", "must not be given together with available_at or delay_ms")
-    if request.unique_key is not None and request.debounce is not None:
-        faults.add("unique_key", "must not be given together with debounce")
-    if request.unique_key is not None and request.parent_task_id is not None:
-        faults.add("unique_key", "must not be given together with parent_task_id")
-    if (request.parent_task_id is None) != (request.parent_fencing_token is None):
-        missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
-        faults.add(missing, "parent_task_id and parent_fencing_token must be sent together")
-    if request.undo and request.parent_task_id is None:
-        faults.add("undo", "must be given together with parent_task_id")
-
-    if request.restore_token is not None and RAISED_TOKEN.fullmatch(request.restore_token) is None:
-        faults.add("restore_token", "must be the 16-digit fencing token of a task that runs after a restore")
-    _check_retry(request.retry, faults.inside("retry"))
-    return faults.refusal()
+    faults = value_faults(request, request.path, priority=_PRIORITY_RULES[policy])
+    if request.retry is not NEVER:
+        faults += value_faults(request.retry.sent or request.retry.as_member(), child_path(request.path, "retry"))
+    return error_of(faults)
 
 
 def time_fault(request: SubmitRequest, now_us: int, group: OpenGroup | None = None) -> InvalidArgument | None:
@@ -302,19 +217,15 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
         "resource_key": request.resource_key,
         "parent_task_id": request.parent_task_id,
     }
-    # The following fields were added in later releases. They count only when set, so that older digests still match.
-    if request.fairness_key is not None:
-        normalized["fairness_key"] = request.fairness_key
+    # The other members count only when they are set, so that the digests of earlier releases still match.
+    for name in _COMPARED:
+        value = getattr(request, name)
+        if value is not None and value is not False:
+            normalized.setdefault(name, value)
     if request.debounce is not None:
         normalized["debounce"] = [request.debounce.key, request.debounce.wait_ms, request.debounce.max_wait_ms]
-    if request.unique_key is not None:
-        normalized["unique_key"] = request.unique_key
-    if request.sensitive:
-        normalized["sensitive"] = True
-    if request.sequence_key is not None:
-        normalized["sequence_key"] = request.sequence_key
-    if request.sequence_on_failure not in (None, HALT):
-        normalized["sequence_on_failure"] = request.sequence_on_failure
+    if request.sequence_on_failure == HALT:
+        del normalized["sequence_on_failure"]
     return normalized
 
 
@@ -324,69 +235,4 @@ def priority_range(policy: Policy) -> tuple[int, int]:
     return limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX
 
 
-def _read_tags(fields: Fields) -> tuple[str, ...]:
-    """Reads any number of tags, because too many must refuse only their own item of a batch."""
-    return tuple(map(read_string, fields.elements("tags", at_most=sys.maxsize) or ()))
-
-
-def _check_tags(tags: Sequence[str], faults: Faults) -> None:
-    if len(tags) > TAGS_MAX:
-        faults.add("tags", f"must have at most {TAGS_MAX} elements", maximum=TAGS_MAX)
-        return
-    for index, tag in enumerate(tags):
-        if reason := printable_fault(tag, length_max=limits.NAME_LENGTH_MAX):
-            faults.add("tags", f"element {index} {reason}")
-
-
-def _check_sequence(request: SubmitRequest, faults: Faults) -> None:
-    if request.sequence_on_failure not in (None, HALT, CONTINUE):
-        faults.add("sequence_on_failure", "must be halt or continue", allowed=[HALT, CONTINUE])
-    if request.sequence_key is None:
-        if request.sequence_on_failure is not None:
-            faults.add("sequence_on_failure", "must be given together with sequence_key")
-    elif reason := printable_fault(request.sequence_key, length_max=limits.NAME_LENGTH_MAX):
-        faults.add("sequence_key", reason)
-    elif request.debounce is not None:
-        faults.add("sequence_key", "must not be given together with debounce")
-
-
-def _read_retry(fields: Fields | None) -> RetryPolicy:
-    """Parses the `retry` member, and fills in the defaults of its mode."""
-    if fields is None:
-        return NEVER
-    mode = fields.required_string("mode")
-    numbers = {}
-    for name in _RETRY_OPTIONAL:
-        number = fields.integer(name)
-        if number is not None:
-            numbers[name] = number
-    # ON_REQUEST has the same defaults as SAFE.
-    with_defaults = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**numbers)
-    # Under NEVER, a given `max_attempts` is kept, so that `_check_retry` can refuse any value but 1.
-    attempts = numbers.get("max_attempts", with_defaults.max_attempts)
-    return RetryPolicy(
-        mode,
-        attempts,
-        with_defaults.initial_backoff_ms,
-        with_defaults.max_backoff_ms,
-        with_defaults.multiplier,
-        written=fields.names(),
-    )
-
-
-def _check_retry(retry: RetryPolicy, faults: Faults) -> None:
-    if retry.mode == RetryMode.NEVER:
-        for name in sorted(retry.written - {"mode", "max_attempts"}):
-            faults.add(name, "must not be given with mode NEVER")
-        faults.range("max_attempts", retry.max_attempts, 1, 1)
-        return
-    if retry.mode not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
-        faults.add("mode", "must be NEVER, SAFE or ON_REQUEST", allowed=RetryMode.values)
-        return
-    faults.range("max_attempts", retry.max_attempts, 1, limits.RETRY_ATTEMPTS_MAX)
-    faults.range("initial_backoff_ms", retry.initial_backoff_ms, 0, limits.RETRY_BACKOFF_MS_MAX)
-    faults.range("multiplier", retry.multiplier, limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX)
-    # An initial backoff above the limit is reported already, and would leave `max_backoff_ms` no valid range.
-    if retry.initial_backoff_ms <= limits.RETRY_BACKOFF_MS_MAX:
-        lowest = max(retry.initial_backoff_ms, 0)
-        faults.range("max_backoff_ms", retry.max_backoff_ms, lowest, limits.RETRY_BACKOFF_MS_MAX)
+_PRIORITY_RULES: Final = {policy: between(*priority_range(policy)) for policy in Policy}

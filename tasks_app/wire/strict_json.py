@@ -76,6 +76,7 @@ _scan: _Scanner = json.JSONDecoder(
 # scanner passes their text to `len`, only because that is cheap.
 _skip: _Scanner = json.JSONDecoder(parse_int=len, parse_float=len).scan_once  # type: ignore[attr-defined]
 _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstring  # type: ignore[attr-defined]
+_encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
 class JsonNode:
@@ -168,7 +169,12 @@ def canonical(node: JsonNode) -> bytes:
     Members are sorted, whitespace is removed and escapes are resolved. Numbers keep their original text, prefixed with
     a marker that no string can begin with, so `1` differs from both `"1"` and `1.0`.
     """
-    return json.dumps(node._value, sort_keys=True, separators=(",", ":")).encode("ascii")
+    return canonical_of_plain(node.plain)
+
+
+def canonical_of_plain(value: Any) -> bytes:
+    """Like `canonical`, for a part of a `JsonNode.plain`."""
+    return _encode_sorted(value).encode("ascii")
 
 
 def plain_integer(number: int) -> str:

@@ -13,6 +13,7 @@ from typing import Any, Self
 
 import pytest
 from django.db import connection
+from msgspec import structs
 
 from tasks_app import ids
 from tasks_app.databases.dialect import insert_statement
@@ -240,7 +241,7 @@ def request(tenant: Tenant, **fields: Any) -> SubmitRequest:
     wanted = SubmitRequest(
         queue_id=tenant.queue_id, handler="h", handler_version="1", payload_version="1", payload='{"n": 1}', retry=NEVER
     )
-    return replace(wanted, **fields)
+    return structs.replace(wanted, **fields)
 
 
 def submission_of(tenant: Tenant, key: str | None = None, **fields: Any) -> Submission:

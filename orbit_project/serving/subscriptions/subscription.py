@@ -66,13 +66,14 @@ class Subscription:
         query = parse_query(query_string, _REPEATABLE)
         self.with_events = query.flag("events") is not False  # An omitted flag is None.
         self.with_operations = bool(query.flag("operations"))
-        self.queue_ids = query.identities("depth", count_max=DEPTH_QUEUES_MAX)
+        queue_ids = queues.ids_of(self.principal, query.names("depth", count_max=DEPTH_QUEUES_MAX))
+        self.queue_ids = list(dict.fromkeys(queue_ids.values()))
         self._require_permissions()
-        for queue_id in self.queue_ids:
+        for queue, queue_id in queue_ids.items():
             try:
                 queues.get(self.principal, queue_id)  # only to check that the queue exists
             except NotFound:
-                raise InvalidArgument.field("depth", f"{queue_id} is not a queue of this namespace") from None
+                raise InvalidArgument.field("depth", f"{queue} is not a queue of this namespace") from None
         feed = status_feed if self.with_operations else event_feed
         start = feed_start(self.principal, query.text("after"), start_now=feed.start_now, start_at=feed.start_at)
         self.place, self._complete_from = start

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Optional, TypeAlias, TypeVar
 
-from msgspec import UNSET, Meta, Raw, Struct, inspect
+from msgspec import UNSET, Meta, Raw, Struct, defstruct, inspect, structs
 
 from .limits import NAME_LENGTH_MAX
 
@@ -48,9 +48,15 @@ class Fault(NamedTuple):
 
 
 class Message(Struct, forbid_unknown_fields=True, omit_defaults=True, frozen=True):
-    def conflicts(self) -> Iterable[Fault]:
+    def conflicts(self) -> Iterable[Fault | None]:
         """Return the faults that depend on several members. Each replaces the other faults of its field."""
         return ()
+
+
+def part_of(declaration: type[Message], name: str, members: Iterable[str]) -> type[Message]:
+    """Return a declaration called `name` that has only these members of another, and no `conflicts`."""
+    fields = {field.name: (field.name, field.type, field.default) for field in structs.fields(declaration)}
+    return defstruct(name, [fields[member] for member in members], bases=(Message,), kw_only=True)  # type: ignore[return-value]
 
 
 Check = Callable[[Any], Fault | None]
@@ -191,7 +197,7 @@ def value_faults(message: Message, path: str = "", **rules: Meta) -> list[Fault]
             faults.append(found.at(key))
         elif found:
             faults += [fault.at(key) for fault in found]
-    for conflict in message.conflicts():
+    for conflict in filter(None, message.conflicts()):
         faults = [*(fault for fault in faults if fault.field != conflict.field), conflict]
     return [fault.at(path) for fault in faults]
 

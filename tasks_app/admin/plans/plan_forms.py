@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
+import msgspec
 from django import forms
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
@@ -289,8 +290,8 @@ def _task_of(data: FormData, current: PlanDefinition | None) -> dict[str, Any]:
 
 def _backoff_of(definition: PlanDefinition) -> dict[str, int]:
     """Returns the backoff settings that the definition states explicitly (`written`), without the defaults."""
-    retry = definition.task.retry
-    return {name: getattr(retry, name) for name in sorted(retry.written - {"mode", "max_attempts"})}
+    sent = msgspec.to_builtins(definition.task.retry.sent) or {}
+    return {name: sent[name] for name in sorted(sent.keys() - {"mode", "max_attempts"})}
 
 
 def _json_object(values: Mapping[str, Any], **texts: str) -> str:

@@ -6,7 +6,7 @@ from typing import Any, Final
 YOUR_ID: Final = "0" * 32  # stands for an id that only the reader knows
 
 _HANDLER: Final = {"handler": "echo", "handler_version": "v1"}
-_TASK: Final = {"queue_id": YOUR_ID, **_HANDLER, "payload_version": "v1", "payload": {"text": "hello"}}
+_TASK: Final = {"queue": "work", **_HANDLER, "payload_version": "v1", "payload": {"text": "hello"}}
 _DEFINITION: Final = {
     "schedule": {"cron": "0 3 * * *", "timezone": "UTC"},
     "misfire": "FIRE_ONCE",
@@ -57,6 +57,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
 
 # The members whose example values cannot work, each with what the reader must put there instead.
 _REPLACEMENTS: Final = {
+    "queue": "the name of your queue",
     "queue_id": "an ID from `GET /v1/queues`",
     "queue_ids": "IDs from `GET /v1/queues`",
     "task_id": "your task's ID",

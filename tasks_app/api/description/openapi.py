@@ -19,8 +19,9 @@ from tasks_app import limits
 from tasks_app.api.description.examples import EXAMPLES, instructions
 from tasks_app.api.description.schema_components import COMPONENTS
 from tasks_app.api.description.schema_components.common import KEY
+from tasks_app.shared.declarations import Message
 from tasks_app.states import Action
-from tasks_app.wire.json_schema import STRING, Schema, array_of, described, integer, ref, response_object
+from tasks_app.wire.json_schema import STRING, Schema, array_of, declared, described, integer, ref, response_object
 
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
@@ -28,7 +29,8 @@ BEARER: Final = "bearer"
 _COMMON_ERROR_STATUSES: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # any request can return these
 # The descriptions of the IDs in paths, by parameter name. Most IDs need none.
 _PATH_IDS: Final = {
-    "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key."
+    "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key.",
+    "queue_id": "The queue's ID, or its name if that has no `/` or `:`.",
 }
 _RESOLVED: Final = described(
     response_object(reference=ref("Id"), task_id=ref("Id")),
@@ -99,6 +101,10 @@ LIMIT: Final = Parameter(
 CURSOR: Final = Parameter(
     "cursor", STRING, "The `next_cursor` of the previous page. Use the same filters as for that page."
 )
+QUEUE_FILTER: Final = (
+    Parameter("queue", ref("Name"), "The queue's name or ID. An alternative to `queue_id`."),
+    Parameter("queue_id", ref("Id")),
+)
 WAIT_MS: Final = Parameter(
     "wait_ms",
     integer(0, limits.WAIT_MS_MAX),
@@ -129,8 +135,8 @@ class operation:
     further_actions: Sequence[Action] = ()  # required in addition to `action`
     description: str = ""
     tag: str = ""  # defaults to the action's prefix, such as "tasks"
-    body: str = ""  # the name of the schema of a required body
-    optional_body: str = ""  # instead of `body`, if a request may omit the body
+    body: type[Message] | str = ""  # the declaration of a required body, or the name of its schema
+    optional_body: type[Message] | str = ""  # instead of `body`, if a request may omit the body
     body_bytes_max: int = limits.BODY_BYTES_MAX
     body_depth_max: int = limits.JSON_DEPTH_MAX
     parameters: Sequence[Parameter] = ()
@@ -144,7 +150,8 @@ class operation:
 
     @property
     def body_schema(self) -> str:
-        return self.body or self.optional_body
+        body = self.body or self.optional_body
+        return body if isinstance(body, str) else body.__name__
 
     @cached_property
     def query_parameters(self) -> dict[str, bool]:
@@ -154,6 +161,8 @@ class operation:
     def __call__(self, handler: Handler) -> Handler:
         """Attaches this declaration to the method, for `operation_of`, and gives drf-spectacular its description."""
         path_ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
+        if not isinstance(body := self.body or self.optional_body, str):
+            add_components(declared(body), {})
         document = self._document(path_ids)
         handler.orbit_operation = self  # type: ignore[attr-defined]
         return extend_schema(operation=document)(handler)
@@ -161,7 +170,8 @@ class operation:
     def _document(self, path_ids: Sequence[str]) -> Schema:
         """Returns the OpenAPI operation. `path_ids` are the names of the IDs in its path."""
         in_path = [
-            Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, location="path") for name in path_ids
+            Parameter(name, ref("Name" if name == "queue_id" else "Id"), _PATH_IDS.get(name, ""), True, location="path")
+            for name in path_ids
         ]
         responses = self._responses_by_status(path_ids)
         required = " and ".join(f"`{action.value}`" for action in self.actions)
@@ -234,7 +244,7 @@ def complete(result: Schema, **hook_arguments: Any) -> Schema:
         "`retry_after_ms`, `details`)."
     )
     components = result.setdefault("components", {})
-    components["schemas"] = dict(COMPONENTS)
+    components["schemas"] = dict(sorted(COMPONENTS.items()))
     components["securitySchemes"] = {
         BEARER: {"type": "http", "scheme": "bearer", "description": "A credential for one namespace."}
     }

@@ -30,21 +30,19 @@ class Query:
     def name(self, parameter: str) -> str | None:
         """Printable text that is short enough to be a name or a key."""
         text = self.text(parameter)
-        if text is not None and (reason := printable_fault(text, length_max=NAME_LENGTH_MAX)):
-            raise InvalidArgument.field(parameter, reason)
-        return text
+        return None if text is None else require_name(parameter, text)
 
     def identity(self, name: str) -> str | None:
         """Returns the parameter as an id of 32 hex digits."""
         text = self.text(name)
         return None if text is None else require_id(name, text)
 
-    def identities(self, name: str, *, count_max: int) -> list[str]:
-        """The ids of a repeatable parameter, without duplicates."""
+    def names(self, name: str, *, count_max: int) -> list[str]:
+        """The values of a repeatable parameter, without duplicates."""
         given = dict.fromkeys(self._values.get(name, ()))
         if len(given) > count_max:
             raise InvalidArgument.field(name, f"must have at most {count_max} values", maximum=count_max)
-        return [require_id(name, text) for text in given]
+        return [require_name(name, text) for text in given]
 
     def instant(self, name: str) -> int | None:
         """Microseconds since the epoch."""
@@ -108,6 +106,12 @@ def parse_query(query_string: str, known: Mapping[str, bool]) -> Query:
     if faults:
         raise refusal(faults)  # one InvalidArgument that lists them all
     return Query(values)
+
+
+def require_name(name: str, text: str) -> str:
+    if reason := printable_fault(text, length_max=NAME_LENGTH_MAX):
+        raise InvalidArgument.field(name, reason)
+    return text
 
 
 def require_id(name: str, text: str) -> str:

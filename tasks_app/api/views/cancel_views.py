@@ -53,7 +53,8 @@ class TasksCancel(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
-        task_filter, is_dry_run = _filter(fields), bool(fields.boolean("dry_run"))
+        queue_id = self.queue_id(name_filter(fields, "queue"), fields.identity("queue_id"))
+        task_filter, is_dry_run = _filter(fields, queue_id), bool(fields.boolean("dry_run"))
         cancel = Cancel(self.actor, reason_of(fields), _scope(fields))
         binding = self._binding(task_filter, cancel.scope, is_dry_run=is_dry_run)
         cursor = fields.string("cursor")
@@ -119,12 +120,12 @@ def _end_of_selection(task_filter: TaskFilter) -> int:
     return just_after_now if task_filter.created_to is None else min(task_filter.created_to, just_after_now)
 
 
-def _filter(fields: Fields) -> TaskFilter:
+def _filter(fields: Fields, queue_id: str | None) -> TaskFilter:
     states = {read_string(node) for node in fields.elements("states", at_least=1, at_most=len(_STATES)) or ()}
     if not states <= set(_STATES):
         raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
     task_filter = TaskFilter(
-        queue_id=fields.identity("queue_id"),
+        queue_id=queue_id,
         states=tuple(map(TaskState, sorted(states))),
         handler=name_filter(fields, "handler"),
         priority=fields.integer("priority"),

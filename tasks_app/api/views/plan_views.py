@@ -21,8 +21,9 @@ from tasks_app.api.responses.envelope import RawJson
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain import deletion
 from tasks_app.domain.plans import editing, firing, plans, refreshing, sources, syncing
-from tasks_app.domain.plans.definitions import read_definition
+from tasks_app.domain.plans.definitions import PlanDefinition, read_definition, with_queue_id
 from tasks_app.domain.plans.task_history import DeclaredTask
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import InvalidArgument
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields, read_object, read_string
@@ -30,6 +31,10 @@ from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object
 from tasks_app.wire.strict_json import JsonNode
 
 _PLAN: Final = response_object(plan=ref("Plan"))
+
+
+def _definition(principal: Principal, node: JsonNode) -> PlanDefinition:
+    return with_queue_id(principal, read_definition(node))
 
 
 class Plans(Endpoint):
@@ -47,7 +52,10 @@ class Plans(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
-        name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
+        name, definition = (
+            fields.required_string("name"),
+            _definition(self.principal, fields.required_node("definition")),
+        )
         created = plans.create(self.principal, name, definition, actor=self.actor)
         location = f"/v1/plans/{created.plan.plan_id}"
         return self.respond(
@@ -88,7 +96,10 @@ class PlansSet(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
-        name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
+        name, definition = (
+            fields.required_string("name"),
+            _definition(self.principal, fields.required_node("definition")),
+        )
         plan = editing.set_by_name(self.principal, name, definition, actor=self.actor, own_options=_own_options(fields))
         return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan.plan_id))})
 
@@ -145,7 +156,10 @@ class PlansSync(Endpoint):
         source, worker_id = fields.required_string("source"), fields.required_identity("worker_id")
         nodes = fields.required_elements("plans", at_most=syncing.PLANS_MAX)
         items = [read_object(node, required=("name", "definition"), optional=("aliases",)) for node in nodes]
-        declared = [(item.required_string("name"), read_definition(item.required_node("definition"))) for item in items]
+        declared = [
+            (item.required_string("name"), _definition(self.principal, item.required_node("definition")))
+            for item in items
+        ]
         aliases = {}
         for item in items:
             former_names = item.elements("aliases", at_most=syncing.ALIASES_MAX)
@@ -225,7 +239,7 @@ class PlanVersions(Endpoint):
         error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        definition = read_definition(self.fields().required_node("definition"))
+        definition = _definition(self.principal, self.fields().required_node("definition"))
         version = plans.add_version(self.principal, plan_id, definition, actor=self.actor)
         return self.respond({"version": visibility.plan_version(self.principal, version)}, status=201)
 

@@ -50,13 +50,14 @@ class Queues(Endpoint):
         "list_queues",
         action=Action.QUEUES_READ,
         summary="List queues, oldest first",
-        parameters=[LIMIT, CURSOR],
+        parameters=[Parameter("name", ref("Name"), "Return only the queue with this name."), LIMIT, CURSOR],
         responses={200: Returns(page(ref("Queue")), "A page of queues.")},
     )
     def get(self, request: Request) -> HttpResponse:
+        name = self.query.name("name")
         return self.respond_with_page(
-            ["queues", self.principal.namespace_id],
-            lambda limit, after: queues.page(self.principal, limit=limit, after=after),
+            ["queues", self.principal.namespace_id] + ([] if name is None else [name]),
+            lambda limit, after: queues.page(self.principal, limit=limit, after=after, name=name),
             queue_document,
         )
 

@@ -29,7 +29,16 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app import limits
-from tasks_app.api.description.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
+from tasks_app.api.description.openapi import (
+    CURSOR,
+    IDEMPOTENCY_KEY,
+    LIMIT,
+    QUEUE_FILTER,
+    WAIT_MS,
+    Parameter,
+    Returns,
+    operation,
+)
 from tasks_app.api.description.schema_components.common import PRIORITY, STATE
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.requests import long_polling
@@ -57,8 +66,10 @@ from tasks_app.domain.tasks.unknown import reconciliation
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import children, signals, steps, trees
 from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
+from tasks_app.domain.tenants import queues
 from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
-from tasks_app.rules.submission_request import SubmitRequest, digest, read_batch, read_task
+from tasks_app.rules.submission_request import BatchRequest, SubmitRequest, digest, read_batch, read_task
+from tasks_app.shared.task_fields import TaskRequest
 from tasks_app.states import WAITING, Action, TaskState
 from tasks_app.wire.json_fields import Fields
 from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
@@ -146,14 +157,15 @@ class Tasks(TaskEndpoint):
             "A receipt confirms that the task is committed. For 90 days, the same idempotency key with the same "
             "content returns the original receipt. The same key with different content is a conflict."
         ),
-        body="TaskRequest",
+        body=TaskRequest,
         parameters=[IDEMPOTENCY_KEY],
         responses=ACCEPTED_RESPONSES,
         error_statuses=[404, 409],
         reads_credential=True,  # The transaction reads the credential again, so authentication may use a cached copy.
     )
     def post(self, request: Request) -> HttpResponse:
-        key, submit = self.idempotency_key(), read_task(self.document)
+        key = self.idempotency_key()
+        (submit,) = queues.with_ids(self.principal, [read_task(self.document)])
         # Concurrent submissions with the same credential share one transaction.
         accepted = accept_batched(self.principal, self.submission(key, submit))
         return self.accepted(accepted.receipt, accepted.task)
@@ -167,7 +179,7 @@ class Tasks(TaskEndpoint):
             "than a second, the page ends early and can be empty. Continue until `next_cursor` is null."
         ),
         parameters=[
-            Parameter("queue_id", ref("Id")),
+            *QUEUE_FILTER,
             Parameter("state", STATE, repeats=True),
             Parameter("handler", STRING),
             Parameter("priority", PRIORITY),
@@ -197,7 +209,7 @@ class Tasks(TaskEndpoint):
         error_statuses=[404],
     )
     def get(self, request: Request) -> HttpResponse:
-        filters = _filter(self.query)
+        filters = _filter(self.query, self.queue_filter())
         if filters.in_sequence is not None and filters.parent_task_id is not None:
             raise InvalidArgument.field("in_sequence", "must not be given together with parent_task_id")
         binding = _list_binding(self.principal.namespace_id, filters)
@@ -221,7 +233,7 @@ class TaskBatch(TaskEndpoint):
             "response means only that there is one result per item; `summary` has the counts. Idempotency keys "
             "are shared with single submissions."
         ),
-        body="BatchRequest",
+        body=BatchRequest,
         parameters=[
             ENQUEUED,
             FROM_ACCEPTANCE,
@@ -241,12 +253,13 @@ class TaskBatch(TaskEndpoint):
     def post(self, request: Request) -> HttpResponse:
         if header_values(self.http, "idempotency-key"):
             raise InvalidArgument.field("Idempotency-Key", "must not be sent with a batch: each item has its own key")
-        items = read_batch(self.document)
+        keys, tasks = zip(*read_batch(self.document), strict=True)
         # A relay's batch has tasks from many requests, so headers give each item its own trace and enqueue time.
-        traces = read_item_traceparents(header_once(self.http, "orbit-item-traceparents"), len(items))
-        enqueued_at = enqueue_times(self.http, len(items))
-        from_acceptance = indexes_from_acceptance(self.http, len(items))
+        traces = read_item_traceparents(header_once(self.http, "orbit-item-traceparents"), len(keys))
+        enqueued_at = enqueue_times(self.http, len(keys))
+        from_acceptance = indexes_from_acceptance(self.http, len(keys))
         with self.batch_budget() as is_over:
+            items = zip(keys, queues.with_ids(self.principal, tasks), strict=True)
             submissions = [
                 self.submission(
                     key, submit, traces[index], enqueued_at[index], from_acceptance=index in from_acceptance
@@ -256,7 +269,7 @@ class TaskBatch(TaskEndpoint):
             results = batches.accept_all(self.principal, submissions, is_over=is_over)
             if self._principal_is_cached:
                 self._refuse_if_unusable({result.verdict for result in results}, is_over)
-        return self.respond(batch_document(results, "idempotency_key", [key for key, _ in items]))
+        return self.respond(batch_document(results, "idempotency_key", keys))
 
     def _refuse_if_unusable(self, verdicts: set[batches.Verdict], is_over: Callable[[], bool]) -> None:
         """Refuses the whole request if no item was accepted because the credential or the database is unusable.
@@ -447,13 +460,13 @@ class TaskReconcile(TaskEndpoint):
         return self.respond_with_task(task_id)
 
 
-def _filter(query: Query) -> TaskFilter:
+def _filter(query: Query, queue_id: str | None) -> TaskFilter:
     """Builds the task list's filter from the query string."""
     parent_task_id, with_results = query.identity("parent_task_id"), query.flag("results") or False
     if with_results and parent_task_id is None:
         raise InvalidArgument.field("results", "requires parent_task_id")
     return TaskFilter(
-        queue_id=query.identity("queue_id"),
+        queue_id=queue_id,
         states=[TaskState(text) for text in query.choices("state", TaskState.values)],
         handler=query.text("handler"),
         priority=query.integer("priority", minimum=limits.STRICT_PRIORITY_MIN, maximum=limits.STRICT_PRIORITY_MAX),

@@ -6,15 +6,21 @@ values.
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Self
 
+from msgspec import structs
+
 from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Misfire, Overlap, Schedule, Timing
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
-from tasks_app.rules.submission_request import SubmitRequest, read_task, semantic_fault, time_fault
+from tasks_app.rules.submission_request import SubmitRequest, request_of, semantic_fault, time_fault
+from tasks_app.shared.declarations import child_path, part_of
+from tasks_app.shared.task_fields import TaskRequest
 from tasks_app.states import Policy
-from tasks_app.wire.json_fields import Faults, read_object
+from tasks_app.wire.json_fields import Faults, read_object, read_structure
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
 # The members of a submission that are refused as unknown in a plan's task. `available_at` and `debounce` would set the
@@ -28,6 +34,9 @@ TASK_MEMBERS_UNKNOWN: Final = (
     "undo",
     "restore_token",
     "sensitive",
+)
+PlanTask: Final = part_of(
+    TaskRequest, "PlanTask", [name for name in TaskRequest.__struct_fields__ if name not in TASK_MEMBERS_UNKNOWN]
 )
 
 
@@ -69,6 +78,7 @@ def read_definition(node: JsonNode) -> PlanDefinition:
     schedule = read_object(fields.required_node("schedule"), optional=("cron", "timezone", "interval_ms"))
     if schedule.names() not in ({"cron", "timezone"}, {"interval_ms"}):
         raise InvalidArgument.field(fields.path("schedule"), "must have cron and timezone, or interval_ms")
+    task = fields.required_node("task")
     return PlanDefinition(
         raw=node.raw,
         path=node.path,
@@ -78,7 +88,7 @@ def read_definition(node: JsonNode) -> PlanDefinition:
         misfire=fields.required_string("misfire"),
         catch_up_limit=fields.integer("catch_up_limit"),
         overlap=fields.required_string("overlap"),
-        task=read_task(fields.required_node("task"), without=TASK_MEMBERS_UNKNOWN),
+        task=request_of(read_structure(task, PlanTask), task.path, task.plain),
     )
 
 
@@ -100,6 +110,16 @@ def with_task_members(definition: PlanDefinition, changes: Mapping[str, str | No
     members = {name: node.raw for name, node in parse_document(definition.raw).members().items()}
     members["task"] = _object_text({**task_members(definition), **changes})
     return stored_definition(_object_text(members))
+
+
+def with_queue_id(principal: Principal, definition: PlanDefinition) -> PlanDefinition:
+    """Returns the definition as it is stored, with `queue_id` in place of `queue`. Raises NotFound."""
+    task = definition.task
+    if task.queue is None:
+        return definition
+    queue_id = queues.id_of(principal, task.queue, field=child_path(task.path, "queue"))
+    stored = with_task_members(definition, {"queue": None, "queue_id": json.dumps(queue_id)})
+    return replace(definition, raw=stored.raw, task=structs.replace(task, queue=None, queue_id=queue_id))
 
 
 def _object_text(members: Mapping[str, str | None]) -> str:

@@ -24,6 +24,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from django.conf import settings
+from msgspec import structs
 
 from tasks_app import ids
 from tasks_app.databases import crash_points
@@ -223,7 +224,9 @@ def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
 def _fate(period: LostPeriod, entry: Entry) -> Fate:
     request = _parse_without_queue(entry)
     # A debounced call can be due at once, if its debounce group has reached the longest wait.
-    due_at, _ = resolve_times(replace(request, debounce=None), entry.submitted_at, enqueued_at=entry.enqueued_at)
+    due_at, _ = resolve_times(
+        structs.replace(request, debounce=None), entry.submitted_at, enqueued_at=entry.enqueued_at
+    )
     return fate_if_due(request.retry.mode) if due_at <= period.ended_at else Fate.NOT_DUE
 
 
@@ -233,9 +236,9 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
     It keeps the digest of the original request, so that a repeat of that request is a duplicate.
     """
     # The parent's attempt has ended.
-    request = replace(original.request, parent_task_id=None, parent_fencing_token=None, undo=False)
+    request = structs.replace(original.request, parent_task_id=None, parent_fencing_token=None, undo=False)
     if fate is Fate.UNKNOWN:
-        request = replace(request, debounce=None)
+        request = structs.replace(request, debounce=None)
     if entry.from_acceptance and request.debounce is None:
         request = _with_original_times(request, entry, now_us)
     return replace(
@@ -260,8 +263,8 @@ def _with_original_times(request: SubmitRequest, entry: Entry, now_us: int) -> S
     available_at, deadline_at = resolve_times(request, entry.submitted_at)
     if deadline_at is not None and entry.task_id:
         # Adding 1 makes up for rounding down, and leaves 1 ms if the deadline has already passed.
-        request = replace(request, expires_in_ms=max(0, deadline_at - now_us) // US_PER_MS + 1)
-    return replace(request, available_at=available_at, delay_ms=None)
+        request = structs.replace(request, expires_in_ms=max(0, deadline_at - now_us) // US_PER_MS + 1)
+    return structs.replace(request, available_at=available_at, delay_ms=None)
 
 
 def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str, OrbitError]:

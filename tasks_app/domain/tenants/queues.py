@@ -6,11 +6,12 @@ change of an existing queue then ends in `_write`, which also audits it and wake
 A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the same name revives that row.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from django.db.models import F, Q
+from msgspec.structs import replace
 
 from tasks_app import ids, limits
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
@@ -32,6 +33,7 @@ from tasks_app.errors import (
 )
 from tasks_app.instants import to_datetime
 from tasks_app.models import FairnessKey, Namespace, Queue
+from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy, RetryPriority
 from tasks_app.wire.json_fields import Faults
@@ -275,14 +277,47 @@ def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
     return queue
 
 
+def ids_of(principal: Principal, queues: Iterable[str]) -> dict[str, str]:
+    """Returns the ID for each queue's name or ID. An unknown name gets `NO_ID`, and so behaves like an unknown ID.
+
+    Text that has the form of an ID is one. A deleted queue keeps its name, so a repeated request finds the same ID.
+    """
+    found = {queue: queue if ids.is_id(queue) else ids.NO_ID for queue in queues}
+    names = [queue for queue, queue_id in found.items() if queue != queue_id]
+    if names:
+        named = Queue.objects.filter(namespace_id=principal.namespace_id, name__in=names)
+        found.update(named.values_list("name", "queue_id"))
+    return found
+
+
+def id_of(principal: Principal, queue: str, *, field: str = "queue") -> str:
+    """Returns the ID for a queue's name or ID. Raises NotFound for an unknown name."""
+    queue_id = ids_of(principal, [queue])[queue]
+    if queue_id == ids.NO_ID:
+        raise NotFound.about(field, "no such queue", "no such queue")
+    return queue_id
+
+
+def with_ids(principal: Principal, requests: Sequence[SubmitRequest]) -> list[SubmitRequest]:
+    """Returns the requests with the `queue_id` of the queues that they name. Admission refuses unknown ones."""
+    found = ids_of(principal, {request.queue for request in requests if request.queue is not None})
+    return [
+        request if request.queue is None else replace(request, queue_id=found[request.queue]) for request in requests
+    ]
+
+
 def queue_deleted(field: str = "queue_id") -> NotFound:
     """Returns the error for a deleted queue. Relays recognize it by the detail `deleted`."""
     return NotFound.about(field, "was deleted", "the queue was deleted; create it again to use it", deleted=True)
 
 
-def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Queue], str | None]:
+def page(
+    principal: Principal, *, limit: int, after: str | None, name: str | None = None
+) -> tuple[list[Queue], str | None]:
     """Up to `limit` queues in the credential's scope, oldest first, and the id to continue after (None at the end)."""
     queues = Queue.objects.filter(namespace_id=principal.namespace_id, deleted_at=None, queue_id__gt=after or "")
+    if name is not None:
+        queues = queues.filter(name=name)
     if principal.queue_scope is not None:
         queues = queues.filter(queue_id__in=principal.queue_scope)
     rows = list(queues.order_by("queue_id")[: limit + 1])

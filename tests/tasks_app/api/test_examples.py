@@ -72,7 +72,7 @@ def test_the_example_of_every_endpoint_succeeds(start_orbit_server):
         with Api(node.url, node.aged.token) as api:
             reader = Reader(api)
             queue = reader.send("create_queue")["queue"]
-            reader.known |= {"queue_id": queue["queue_id"], "queue_ids": [queue["queue_id"]]}
+            reader.known |= {"queue": queue["name"], "queue_id": queue["queue_id"], "queue_ids": [queue["queue_id"]]}
             reader.send("change_queue", queue)
             reader.send("delete_queue", api.make_queue())
             try_tasks(reader, node)

@@ -1,7 +1,6 @@
 """Submission requests: which fault is structural, semantic or of time, and what makes two requests the same."""
 
 import json
-from dataclasses import astuple
 
 import pytest
 from hypothesis import given
@@ -11,8 +10,8 @@ from tasks_app.errors import InvalidArgument, PayloadTooLarge
 from tasks_app.instants import parse_rfc3339
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import (
-    OPTIONAL,
     SubmitRequest,
+    call_digest,
     check_idempotency_key,
     digest,
     read_batch,
@@ -21,6 +20,7 @@ from tasks_app.rules.submission_request import (
     semantic_fault,
     time_fault,
 )
+from tasks_app.shared.task_fields import TaskRequest
 from tasks_app.states import Policy, RetryMode
 from tasks_app.wire.strict_json import parse_document
 from tests.support.domain.failures import details_of
@@ -36,16 +36,17 @@ TASK = {
     "payload_version": "v1",
     "payload": {"source_ref": "objects/input-001.txt"},
 }
+OPTIONAL = set(TaskRequest.__struct_fields__) - TASK.keys()
 
 
 def request_of(**members: object) -> SubmitRequest:
     return read_task(parse_document(json.dumps({**TASK, **members})))
 
 
-def with_member(name: str, text: str, **options: object) -> SubmitRequest:
+def with_member(name: str, text: str) -> SubmitRequest:
     """The valid task with the JSON text of one member exchanged."""
     parts = {key: json.dumps(value) for key, value in TASK.items()} | {name: text}
-    return read_task(parse_document("{" + ",".join(f'"{key}":{part}' for key, part in parts.items()) + "}"), **options)
+    return read_task(parse_document("{" + ",".join(f'"{key}":{part}' for key, part in parts.items()) + "}"))
 
 
 def faulty(**members: object) -> list[str]:
@@ -60,9 +61,9 @@ def faulty(**members: object) -> list[str]:
 
 def test_a_minimal_task_has_the_defaults_of_the_contract():
     request = request_of()
-    assert astuple(request)[:5] == (QUEUE, "file.convert", "v1", "v1", '{"source_ref": "objects/input-001.txt"}')
+    assert {name: getattr(request, name) for name in TASK} == TASK | {"payload": json.dumps(TASK["payload"])}
     defaults = {name: value for name in OPTIONAL if (value := getattr(request, name)) is not None}
-    assert defaults == {"retry": NEVER, "tags": (), "undo": False}
+    assert defaults == {"retry": NEVER, "tags": (), "sensitive": False, "undo": False}
     assert semantic_fault(request, Policy.AGED) is None
     assert time_fault(request, NOW) is None
 
@@ -95,7 +96,8 @@ def test_the_payload_is_kept_exactly_as_sent(payload: str):
 @pytest.mark.parametrize("name", TASK)
 def test_each_required_member_is_required(name: str):
     document = parse_document(json.dumps({key: value for key, value in TASK.items() if key != name}))
-    assert details_of(read_task, document) == [{"field": name, "reason": "is required"}]
+    reason = "is required, unless queue is given" if name == "queue_id" else "is required"
+    assert details_of(read_task, document) == [{"field": name, "reason": reason}]
 
 
 @pytest.mark.parametrize(
@@ -148,11 +150,6 @@ def test_null_is_structural_everywhere_but_in_the_payload(name: str):
 )
 def test_the_shape_of_retry_is_structural(retry: str, field: str):
     assert details_of(with_member, "retry", retry)[0]["field"] == field
-
-
-def test_a_place_may_leave_members_out():
-    details = details_of(with_member, "available_at", '"2026-09-17T00:00:00Z"', without=("available_at",))
-    assert details == [{"field": "available_at", "reason": "is not a known field"}]
 
 
 # -- semantic faults
@@ -301,6 +298,37 @@ def test_the_digest_of_the_normal_form_stays_what_it_was_for_90_days_of_records(
     assert digest(full, Policy.STRICT).hex() == "8402868b7d56a91d1726be8650ba9d7b6fdfc86bc09000a9a7c3bb89c4369f54"
 
 
+@pytest.mark.parametrize(
+    ("members", "stored", "stored_call"),
+    [
+        (
+            {"sequence_key": "s", "sequence_on_failure": "continue", "sensitive": True, "tags": ["a"]},
+            "3e7e139fe79d5148edede804ec74ffd32157f2f92f45d0b3a2bb80b17052390c",
+            "875df687161078e45feceb666d8d7cc074234e9874234e9874234e9874234e9874234e9874234e98b5bea41bd93f0e8e",
+        ),
+        (
+            {"sequence_key": "s", "sequence_on_failure": "halt", "sensitive": False, "unique_key": "u"},
+            "ee0ef33bd1d6e51696aac7997c9ef93e7b5accd44175d06a39d2a25fd1b74305",
+            "875df687161078e45feceb666d8d7cc074234e9874234e9874234e9874234e9874234e98a103d1b574234e987acad859",
+        ),
+        (
+            {
+                "fairness_key": "f",
+                "debounce": {"key": "k", "wait_ms": 5},
+                "retry": {"mode": "ON_REQUEST"},
+                "delay_ms": 0,
+            },
+            "90a695bacd74195c9a0db05ef8ae90b078dc8827829829d42c373e1ccd6f043a",
+            "875df687161078e45feceb66337d8db474234e9874234e9874234e9830f8b18012ec0eaa74234e9874234e98",
+        ),
+    ],
+)
+def test_digests_that_earlier_releases_stored_still_match(members: dict[str, object], stored: str, stored_call: str):
+    request = request_of(payload={"args": [1], "kwargs": {"b": 1.5, "a": "é"}}, **members)
+    assert digest(request, Policy.AGED).hex() == stored
+    assert call_digest(request, Policy.AGED).endswith(stored_call)
+
+
 @pytest.mark.parametrize("policy", list(Policy))
 @pytest.mark.parametrize(
     "members", [{"delay_ms": 0}, {"retry": {"mode": "NEVER"}}, {"retry": {"mode": "NEVER", "max_attempts": 1}}]
@@ -339,7 +367,7 @@ def test_times_compare_as_instants_and_relative_times_stay_relative():
 
 def test_a_request_made_from_stored_text_has_the_digest_of_the_one_that_was_read():
     read = request_of(payload={"b": [1, 2.50], "a": "é"})
-    made = SubmitRequest(QUEUE, "file.convert", "v1", "v1", read.payload)
+    made = SubmitRequest(**TASK | {"payload": read.payload})
     assert digest(made, Policy.AGED) == digest(read, Policy.AGED)
 
 

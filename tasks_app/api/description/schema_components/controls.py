@@ -66,6 +66,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         },
     ),
     "CancelSelection": request_object(
+        queue=ref("Name"),
         queue_id=ref("Id"),
         states={**array_of(one_of(sorted(map(str, CANCELABLE)))), "minItems": 1, "maxItems": len(CANCELABLE)},
         handler=STRING,

@@ -16,9 +16,8 @@ from typing import Final
 
 from tasks_app import limits
 from tasks_app.api.description.schema_components.common import COUNT, OBJECT, POSITIVE, REASON
-from tasks_app.api.description.schema_components.tasks import TASK_REQUEST, TASK_REQUIRED
 from tasks_app.domain.plans import refreshing
-from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
+from tasks_app.domain.plans.definitions import PlanTask
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
 from tasks_app.domain.plans.syncing import PLANS_MAX, TASKS_MAX
@@ -28,6 +27,7 @@ from tasks_app.wire.json_schema import (
     STRING,
     Schema,
     array_of,
+    declared,
     described,
     integer,
     nullable,
@@ -38,9 +38,7 @@ from tasks_app.wire.json_schema import (
     text,
 )
 
-# A plan's task has the members of a submitted task, except those in `TASK_MEMBERS_UNKNOWN`. For example, the schedule
-# sets its start time, and it has no parent.
-_PLAN_TASK: Final = {name: schema for name, schema in TASK_REQUEST.items() if name not in TASK_MEMBERS_UNKNOWN}
+_PLAN_TASK: Final = declared(PlanTask)["PlanTask"]
 _PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")
 _CRON: Final = request_object(
     ["cron", "timezone"],
@@ -71,7 +69,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             ),
         ),
         overlap=one_of(Overlap, description="How to handle a fire time while a task of the plan is unfinished."),
-        task=request_object(TASK_REQUIRED, **_PLAN_TASK),
+        task=_PLAN_TASK,
     ),
     "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
     "PlanSetRequest": request_object(
@@ -127,7 +125,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         plan_id=ref("Id"),
         version=POSITIVE,
         options=described(
-            request_object(**{name: _PLAN_TASK[name] for name in refreshing.OPTIONS}),
+            request_object(**{name: _PLAN_TASK["properties"][name] for name in refreshing.OPTIONS}),
             "What the task's code sets for the plan's payload. If it is omitted, the plan stays as it is.",
         ),
     ),

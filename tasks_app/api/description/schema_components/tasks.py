@@ -24,8 +24,7 @@ from tasks_app.api.description.schema_components.common import (
     STATE,
 )
 from tasks_app.domain.tasks.queries.wait_reasons import Reason
-from tasks_app.rules.submission_request import CONTINUE, HALT
-from tasks_app.shared.tags import TAGS_MAX
+from tasks_app.shared.task_fields import CONTINUE, HALT
 from tasks_app.states import REPLAYABLE, AttemptState, EventType
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -42,77 +41,7 @@ from tasks_app.wire.json_schema import (
     response_object,
 )
 
-_BACKOFF: Final[Schema] = integer(0, limits.RETRY_BACKOFF_MS_MAX)
 _HORIZON: Final = limits.HORIZON_MS_MAX  # how far ahead a task may be due or expire
-
-TASK_REQUEST: Final[Mapping[str, Schema]] = {
-    "queue_id": ref("Id"),
-    "handler": ref("Name"),
-    "handler_version": ref("Name"),
-    "payload_version": ref("Name"),
-    "payload": {"description": f"Any JSON value, at most {limits.PAYLOAD_BYTES_MAX} bytes as sent."},
-    "priority": described(
-        PRIORITY,
-        (
-            "Higher values are more urgent. The range is 0 to 9 in an AGED namespace and -9 to 9 in a STRICT "
-            "one. Other values are rejected."
-        ),
-    ),
-    "available_at": described(
-        ref("Instant"), "The earliest start time, at most 3,650 days ahead. A time in the past means now."
-    ),
-    "delay_ms": integer(
-        0,
-        _HORIZON,
-        description="The delay, from acceptance or `Orbit-Enqueued`. An alternative to `available_at`.",
-    ),
-    "expires_in_ms": integer(1, _HORIZON, description="The overall deadline, from acceptance or `Orbit-Enqueued`."),
-    "attempt_timeout_ms": integer(limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX),
-    "retry": ref("Retry"),
-    "resource_key": ref("Name"),
-    "fairness_key": described(
-        ref("Name"), "The keys of a queue share its slots by weight. A child inherits its parent's key by default."
-    ),
-    "debounce": described(
-        ref("Debounce"),
-        (
-            "Replaces the task with the same queue, handler and debounce key that has never started. "
-            "Not allowed together with `available_at` or `delay_ms`."
-        ),
-    ),
-    "unique_key": described(
-        ref("Name"),
-        (
-            "While a task with the same queue, handler and unique key is unfinished, returns that task and creates "
-            "none. Not allowed together with `debounce` or `parent_task_id`."
-        ),
-    ),
-    "sensitive": described(
-        BOOLEAN, "Hides the payload, and erases it once the task can no longer run or be replayed. Children inherit it."
-    ),
-    "tags": described(
-        {**array_of(ref("Name")), "maxItems": TAGS_MAX},
-        "Names for the filter `tag`. Children and replays inherit them. A repeated submission does not change them.",
-    ),
-    "sequence_key": described(
-        ref("Name"),
-        "A namespace's tasks with this key run one at a time, in the order of acceptance. Not allowed with `debounce`.",
-    ),
-    "sequence_on_failure": described(
-        one_of([HALT, CONTINUE]),
-        "With `halt`, the default, this task's failure stops its sequence until the task is replayed or dismissed.",
-    ),
-    "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
-    "parent_fencing_token": STRING,  # that of the parent's running attempt
-    "undo": described(BOOLEAN, "Whether this child undoes its canceled parent's work. A cancel of the tree spares it."),
-    # A recovery from a backup gives a very high fencing token to each task that may have run since the backup. What
-    # such a task submits may have run too, and `restore_token` passes the mark on.
-    "restore_token": described(
-        {"type": "string", "pattern": "^[1-9][0-9]{15}$"},
-        "The fencing token of the submitting task, if a restore has raised it. The new task may then have run before.",
-    ),
-}
-TASK_REQUIRED: Final = ["queue_id", "handler", "handler_version", "payload_version", "payload"]
 
 _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "task_id": ref("Id"),
@@ -196,7 +125,6 @@ _LOG: Final = response_object(
 )
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    "TaskRequest": request_object(TASK_REQUIRED, **TASK_REQUEST),
     "Task": response_object(_OPTIONAL_OF_TASK, **_TASK_RESPONSE),
     "Receipt": response_object(
         task_id=ref("Id"),
@@ -211,22 +139,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         receipt=ref("Receipt"),
         idempotency_key=described(STRING, "The key of the request. Compare it with the key that you sent."),
     ),
-    "Retry": request_object(
-        ["mode"],
-        mode=one_of(["NEVER", "SAFE", "ON_REQUEST"]),
-        max_attempts=integer(1, limits.RETRY_ATTEMPTS_MAX),
-        initial_backoff_ms=_BACKOFF,
-        max_backoff_ms=_BACKOFF,
-        multiplier=integer(limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX),
-    ),
-    "Debounce": request_object(
-        ["key", "wait_ms"],
-        key=ref("Name"),
-        wait_ms=integer(1, limits.DEBOUNCE_WAIT_MS_MAX, description="The delay, from acceptance or `Orbit-Enqueued`."),
-        max_wait_ms=integer(
-            1, _HORIZON, description="The longest delay, measured from the first task of the burst. At least `wait_ms`."
-        ),
-    ),
     "TaskError": response_object(
         ["details", "cause"],
         code=STRING,
@@ -239,14 +151,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "TaskSummary": response_object(
         _OPTIONAL_OF_TASK,
         **{name: schema for name, schema in _TASK_RESPONSE.items() if name not in _NOT_IN_SUMMARY},
-    ),
-    "BatchRequest": request_object(
-        ["items"],
-        items={
-            **array_of(request_object(["idempotency_key", "task"], idempotency_key=KEY, task=ref("TaskRequest"))),
-            "minItems": limits.BATCH_ITEMS_MIN,
-            "maxItems": limits.BATCH_ITEMS_MAX,
-        },
     ),
     "BatchItem": response_object(["receipt", "error"], **_BATCH_ITEM, idempotency_key=KEY),
     "BatchResult": response_object(items=array_of(ref("BatchItem")), summary=_BATCH_SUMMARY),

@@ -300,12 +300,12 @@ def _earlier_receipt(tx: Tx, snapshot: Snapshot, submission: Submission) -> Rece
 
 def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> None:
     """Raises NotFound, or PermissionDenied if the queue is outside the credential's scope."""
-    queue = snapshot.queues.get(request.queue_id)
+    queue, field = snapshot.queues.get(request.queue_id), "queue_id" if request.queue is None else "queue"
     if queue is None:
-        raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
+        raise errors.NotFound.about(field, "no such queue", "no such queue")
     snapshot.principal.require_queue(request.queue_id)
     if queue.deleted_at is not None:
-        raise queue_deleted()
+        raise queue_deleted(field)
 
 
 def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:

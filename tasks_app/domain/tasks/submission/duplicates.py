@@ -6,8 +6,9 @@ conflict can say which options differ.
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from tasks_app.databases import dialect
 from tasks_app.databases.columns import RECORD_COLUMNS

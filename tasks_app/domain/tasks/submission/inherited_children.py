@@ -5,9 +5,10 @@ child is found by putting the original's ID in place of the replay's.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from tasks_app import errors
 from tasks_app.databases.transactions import Tx

@@ -47,7 +47,7 @@ class Fault(NamedTuple):
         return {"field": self.field, "reason": self.reason, **self.variables}
 
 
-class Message(Struct, forbid_unknown_fields=True, omit_defaults=True, frozen=True):
+class Message(Struct, forbid_unknown_fields=True, omit_defaults=True):
     def conflicts(self) -> Iterable[Fault | None]:
         """Return the faults that depend on several members. Each replaces the other faults of its field."""
         return ()

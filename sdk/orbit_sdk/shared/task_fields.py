@@ -10,6 +10,8 @@ from msgspec import Meta, Raw
 
 from . import limits
 from .declarations import (
+    ID_PATTERN,
+    ID_RULE,
     Fault,
     Id,
     Message,
@@ -19,6 +21,7 @@ from .declarations import (
     between,
     choice,
     doc,
+    form,
     matching,
     range_fault,
     size,
@@ -31,6 +34,7 @@ CONTINUE: Final = "continue"
 PAYLOAD_SIZE: Final = size(limits.PAYLOAD_BYTES_MAX)
 Priority = Annotated[int, between(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)]
 Delay = Annotated[int, between(0, limits.HORIZON_MS_MAX)]
+QueueId = Annotated[str, form(ID_PATTERN, f"{ID_RULE}; to give a name, use queue")]
 _Backoff = Annotated[int, between(0, limits.RETRY_BACKOFF_MS_MAX)]
 # The first member of each pair is refused together with the second.
 _EXCLUSIVE: Final = (
@@ -139,7 +143,7 @@ class TaskRequest(StoredOptions):
     payload_version: Name
     payload: Annotated[Raw, PAYLOAD_SIZE]
     queue: Annotated[Omittable[Name], doc("The queue's name or ID. Send either this or `queue_id`.")] = None
-    queue_id: Omittable[Id] = None
+    queue_id: Omittable[QueueId] = None
     priority: Annotated[
         Omittable[Priority],
         doc("Higher values are more urgent. The range is 0 to 9 in an AGED namespace and -9 to 9 in a STRICT one."),

@@ -76,7 +76,11 @@ class TasksReplay(TaskEndpoint):
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        key, criteria = self.idempotency_key(), _selection(self.fields())
+        key, fields = self.idempotency_key(), self.fields()
+        queue_id = self.queue_id(name_filter(fields, "queue"), fields.identity("queue_id"))
+        if queue_id is None:
+            raise InvalidArgument.field("queue_id", "is required, unless queue is given")
+        criteria = _selection(fields, queue_id)
         # `is_over()` becomes true when the request's time is up or its client has disconnected.
         with self.batch_budget() as is_over:
             items = bulk_replay.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
@@ -103,14 +107,14 @@ class TaskDismiss(TaskEndpoint):
         return self.respond_with_task(task_id)
 
 
-def _selection(fields: Fields) -> ReplayCriteria:
+def _selection(fields: Fields, queue_id: str) -> ReplayCriteria:
     """Reads which tasks to replay. It checks the structure; the domain checks the values."""
     nodes = fields.elements("states", at_least=1, at_most=len(_STATES))
     states = [TaskState.FAILED.value] if nodes is None else [read_string(node) for node in nodes]
     if not set(states) <= set(_STATES):
         raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
     return ReplayCriteria(
-        queue_id=fields.required_identity("queue_id"),
+        queue_id=queue_id,
         states=frozenset(map(TaskState, states)),
         handler=fields.string("handler"),
         tag=name_filter(fields, "tag", length_max=limits.NAME_LENGTH_MAX),

@@ -61,7 +61,8 @@ class TasksRunNow(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
-        criteria, reason, is_dry_run = _criteria(fields), reason_of(fields), bool(fields.boolean("dry_run"))
+        queue_id = self.queue_id(name_filter(fields, "queue"), fields.identity("queue_id"))
+        criteria, reason, is_dry_run = _criteria(fields, queue_id), reason_of(fields), bool(fields.boolean("dry_run"))
         binding = self._binding(criteria, is_dry_run=is_dry_run)
         as_of, after = _as_of(fields), None
         cursor = fields.string("cursor")
@@ -94,9 +95,9 @@ def _as_of(fields: Fields) -> int:
     return now_us if given is None else max(0, min(given, now_us))
 
 
-def _criteria(fields: Fields) -> run_now.Criteria:
+def _criteria(fields: Fields, queue_id: str | None) -> run_now.Criteria:
     return run_now.Criteria(
-        queue_id=fields.identity("queue_id"),
+        queue_id=queue_id,
         handler=name_filter(fields, "handler"),
         fairness_key=name_filter(fields, "fairness_key", length_max=limits.NAME_LENGTH_MAX),
         tag=name_filter(fields, "tag", length_max=limits.NAME_LENGTH_MAX),

@@ -7,7 +7,7 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app.api.description.openapi import CURSOR, LIMIT, Parameter, Returns, operation
+from tasks_app.api.description.openapi import CURSOR, LIMIT, QUEUE_FILTER, Parameter, Returns, operation
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.responses.documents import Document
 from tasks_app.domain.tasks.controls import bulk_actions
@@ -32,7 +32,7 @@ class UnknownTasks(Endpoint):
         description="An incident is the tasks that have the same cause, such as the loss of one worker.",
         parameters=[
             Parameter("incident_id", ref("Id")),
-            Parameter("queue_id", ref("Id")),
+            *QUEUE_FILTER,
             Parameter("handler", STRING),
             Parameter("tag", ref("Name")),
             LIMIT,
@@ -43,7 +43,7 @@ class UnknownTasks(Endpoint):
     )
     def get(self, request: Request) -> HttpResponse:
         principal, handler, tag = self.principal, self.query.text("handler"), self.query.name("tag")
-        incident_id, queue_id = self.query.identity("incident_id"), self.query.identity("queue_id")
+        incident_id, queue_id = self.query.identity("incident_id"), self.queue_filter()
 
         def read(limit: int, after: str | None) -> tuple[list[UnknownTask], str | None]:
             if queue_id is not None:

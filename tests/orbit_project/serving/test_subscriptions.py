@@ -123,7 +123,7 @@ def test_a_subscriber_can_decline_task_events(orbit_server, own, submit):
 
 def test_depths_are_by_priority_and_a_second_apart(orbit_server, own, submit):
     began = time.monotonic()
-    with subscribe(orbit_server.server, own.token, f"depth={own.queues['work']}") as websocket:
+    with subscribe(orbit_server.server, own.token, "depth=work") as websocket:
         depths = [receive(websocket, "queue.depth")]
         submit(priority=5, delay_ms=3_600_000)
         for priority in (9, -3, -3):
@@ -146,7 +146,7 @@ def test_a_bad_handshake_is_refused_with_its_reason(orbit_server, own, foreign_a
         (own.token, "events=no", {}, 400, "events: must be true or false"),
         (own.token, "after=-20001", {}, 400, "after: must be a cursor, now, or from -20000 to -1"),
         (own.token, "limit=1", {}, 400, "limit: is not a known"),
-        (own.token, "depth=work", {}, 400, "depth: must be an id"),
+        (own.token, "depth=absent", {}, 400, "depth: absent is not a queue of this namespace"),
         (own.token, "depth=" + foreign_api.make_queue()["queue_id"], {}, 400, "is not a queue of this namespace"),
         (own.token, "&".join(f"depth={number:032}" for number in range(51)), {}, 400, "depth: must have at most 50"),
     ]:

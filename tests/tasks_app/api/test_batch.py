@@ -285,3 +285,9 @@ def test_a_client_that_left_leaves_the_rest_unattempted(caller: Caller, apart: N
 def test_a_database_that_cannot_be_asked_for_the_credential_is_503(caller: Caller, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(credentials, "reading", fail(OperationalError(2003, "no connection")))
     caller.post(PATH, {"items": []}).expect(503, "UNAVAILABLE")
+
+
+def test_invalid_unicode_refuses_the_whole_batch_and_names_its_item(caller: Caller):
+    answer = send(caller, item(caller, "a"), item(caller, "b", payload={"text": "hi \ud83d"})).expect(400)
+    assert answer.json["error"]["details"][0]["field"] == "items[1].task.payload.text"
+    assert caller.items("/v1/tasks") == []

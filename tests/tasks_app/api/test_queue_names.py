@@ -13,8 +13,8 @@ def mail(caller: Caller) -> str:
     return caller.post("/v1/queues", {"name": "mail é"}).expect(201).data["queue"]["queue_id"]
 
 
-def named(caller: Caller, queue: str = "mail é", **members: Any) -> dict[str, Any]:
-    body = caller.task_body(queue=queue, **members)
+def named(caller: Caller, queue: str = "mail é") -> dict[str, Any]:
+    body = caller.task_body() | {"queue": queue}
     del body["queue_id"]
     return body
 
@@ -56,15 +56,15 @@ def test_in_a_batch_a_name_concerns_only_its_item(caller: Caller, mail: str):
 
 @in_turn(("members", "field"), [({"queue_id": "mail é"}, "queue_id"), ({"queue": "mail é"}, "queue")])
 def test_a_malformed_id_or_both_members_refuse_the_whole_batch(caller: Caller, members: dict[str, str], field: str):
-    items = [{"idempotency_key": "k", "task": caller.task_body(**members)}]
+    items = [{"idempotency_key": "k", "task": caller.task_body() | members}]
     assert fields(caller.post("/v1/tasks:batch", {"items": items}).expect(400).json["error"]) == [
         f"items[0].task.{field}"
     ]
 
 
-def test_the_queue_of_another_tenant_is_not_found_by_name(mail: str, stranger: Caller):
-    stranger.post("/v1/tasks", named(stranger), key="k").expect(404)
-    stranger.get("/v1/queues/mail%20%C3%A9").expect(404)
+def test_the_queue_of_another_tenant_is_not_found_by_name(mail: str, foreign_caller: Caller):
+    foreign_caller.post("/v1/tasks", named(foreign_caller), key="k").expect(404)
+    foreign_caller.get("/v1/queues/mail%20%C3%A9").expect(404)
 
 
 def test_paths_and_the_list_of_queues_take_a_name(caller: Caller, mail: str):
@@ -78,13 +78,20 @@ def test_paths_and_the_list_of_queues_take_a_name(caller: Caller, mail: str):
 
 
 def test_filters_take_a_name_and_an_unknown_one_matches_nothing(caller: Caller, mail: str):
-    caller.submitted()
-    task = caller.submitted(queue_id=mail)
+    caller.submitted(delay_ms=60_000)
+    task = caller.submitted(queue_id=mail, delay_ms=60_000)
     assert [one["task_id"] for one in caller.items("/v1/tasks?queue=mail%20%C3%A9")] == [task["task_id"]]
     caller.get("/v1/tasks?queue=absent").expect(404)
     caller.get(f"/v1/tasks?queue=absent&queue_id={mail}").expect(400)
-    caller.post("/v1/tasks:cancel", {"queue": "absent"}).expect(404)
+    caller.get("/v1/unknown-tasks?queue=absent").expect(404)
+    assert caller.items("/v1/unknown-tasks?queue=mail%20%C3%A9") == []
+    for action, more in (("cancel", {}), ("run-now", {}), ("replay", {"limit": 1})):
+        caller.post(f"/v1/tasks:{action}", {"queue": "absent", **more}, key="k").expect(404)
+    assert caller.post("/v1/tasks:run-now", {"queue": "mail é", "delayed": True}).expect(200).data["made_due"] == 1
     assert caller.post("/v1/tasks:cancel", {"queue": "mail é"}).expect(200).data["canceled"] == 1
+    for queue in ({"queue": "mail é"}, {"queue_id": mail}):
+        replayed = caller.post("/v1/tasks:replay", {**queue, "states": ["CANCELED"], "limit": 5}, key="k").expect(200)
+        assert [item["source_task_id"] for item in replayed.data["items"]] == [task["task_id"]]
 
 
 def test_a_plan_stores_the_id_of_the_named_queue(caller: Caller, mail: str):

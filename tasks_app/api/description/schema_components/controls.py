@@ -100,6 +100,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     # "Run now" makes a delayed or retrying task due at once.
     "RunNowRequest": request_object(["revision"], revision=ref("Revision"), reason=REASON),
     "RunNowSelection": request_object(
+        queue=ref("Name"),
         queue_id=ref("Id"),
         handler=STRING,
         fairness_key=ref("Name"),

@@ -160,7 +160,8 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         steps=described(BOOLEAN, "Whether the new task inherits completed steps. Defaults to true."),
     ),
     "ReplaySelection": request_object(
-        ["queue_id", "limit"],
+        ["limit"],
+        queue=ref("Name"),
         queue_id=ref("Id"),
         states={**array_of(one_of(_REPLAYABLE)), "minItems": 1, "maxItems": len(_REPLAYABLE)},
         handler=STRING,

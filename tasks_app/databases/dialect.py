@@ -240,10 +240,17 @@ def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:
     )
 
 
-def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]], *, otherwise: str = "NULL") -> tuple[str, list[Any]]:
-    """`CASE column WHEN id THEN value …`: a different value for each row of one UPDATE."""
+def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]], *, otherwise: str = "") -> tuple[str, list[Any]]:
+    """`CASE column WHEN id THEN value …`: a different value for each row of one UPDATE.
+
+    Other rows get the column `otherwise`. Without one they get NULL, and some value must not be None.
+    """
+    if not otherwise:
+        # NULL stays implicit. Once it stands beside literals, MySQL 8.0 cannot combine them with an ASCII column.
+        keyed = [(key, value) for key, value in keyed if value is not None]
     arms = " ".join(["WHEN %s THEN %s"] * len(keyed))
-    return f"CASE {column} {arms} ELSE {otherwise} END", [part for pair in keyed for part in pair]
+    default = f" ELSE {otherwise}" if otherwise else ""
+    return f"CASE {column} {arms}{default} END", [part for pair in keyed for part in pair]
 
 
 def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tuple[str, list[Any]]:

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS
+from tests.support.sdk.recipe_project import printed_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_only("is what the guides address")]
 
@@ -16,6 +17,7 @@ def shop(start_recipe):
     after = {
         "settings.py": "EMAIL_BACKEND = 'shop.mail.EmailBackend'",
         "shop/mail.py": program_source(__file__, "digests_mail"),
+        "shop/sending.py": printed_files("newsletters")["shop/sending.py"],
         "shop/tasks.py": "WAIT, MAX_WAIT = 2, 3",
         "shop/views.py": program_source(__file__, "digests_views"),
     }
@@ -70,6 +72,16 @@ def test_an_earlier_event_that_commits_while_the_digest_is_sent_is_mailed_after_
 
     shop.wait_until(lambda: "first" in mailed_events(shop, "cy"))
     assert digests(shop, "cy") == [["first"], ["second"]]
+
+
+def test_a_digest_whose_recipient_is_refused_for_now_is_sent_later(shop):
+    (shop.folder / "refuse-once").touch()
+
+    with visit(shop, "ed") as ed:
+        add_event(ed, "liked")
+
+    assert shop.wait_until(lambda: digests(shop, "ed")) == [["liked"]]
+    assert not (shop.folder / "refuse-once").exists()
 
 
 def test_a_steady_stream_of_events_does_not_postpone_the_digest(shop):

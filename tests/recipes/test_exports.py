@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_onl
 
 PART_ROWS = 2
 ID_GAP = 1_000  # The number of parts must depend on the rows, and not on the range of their IDs.
-HEADER = "id,email,total"
+HEADER = "\ufeffid,email,total"
 BLOCKED = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 COUNT_BACKFILLS = (
     "len(list(shop.tasks.backfill_emails.get_backend().client.list_tasks(handler='shop.tasks.backfill_emails')))"
@@ -150,6 +150,24 @@ def test_a_retried_part_replaces_its_incomplete_file(recipe):
 
     assert not (recipe.folder / "fail-once").exists()
     assert browser.download().text.splitlines() == [HEADER, *lines]
+
+
+def test_a_spreadsheet_reads_each_address_as_text(recipe):
+    emails = ["=1+1&A1@example.com", "+1@example.com", "-1@example.com", "ada@bücher.example"]
+    rows = ", ".join(f"({number}, '{email}', -5)" for number, email in enumerate(emails))
+    execute(recipe.project.database_url, f"INSERT INTO public.shop_order (id, email, total) VALUES {rows}")
+    browser = Browser(recipe)
+
+    browser.click()
+    browser.wait_for("Download the export")
+
+    assert browser.download().text.splitlines() == [
+        HEADER,
+        "0,'=1+1&A1@example.com,-5",
+        "1,'+1@example.com,-5",
+        "2,'-1@example.com,-5",
+        "3,ada@bücher.example,-5",
+    ]
 
 
 def test_an_empty_table_gives_only_the_header_and_only_to_its_exporter(recipe):

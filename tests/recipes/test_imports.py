@@ -99,6 +99,24 @@ def test_a_spreadsheets_file_is_read_correctly(shop):
     assert orders(shop, "sheet.example") == [("a@sheet.example", 1), ("b@sheet.example", 2), ("c@sheet.example", 3)]
 
 
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("capitals", "Email,Total\n{},7\n"),
+        ("spaces", 'email , "total"\n{}, 7\n'),
+        ("semicolons", '\ufeff\r\n"Email";"Total";"Name, first"\r\n{};7;Lee, Ada\r\n'),
+        ("tabs", "email\ttotal\n{}\t7\n"),
+    ],
+)
+def test_a_file_as_people_type_it_gives_the_same_result(shop, name, content):
+    user = User(shop, name)
+
+    page = user.final_page(user.upload(content.format(f"a@{name}.example").encode()))
+
+    assert IMPORTED in page
+    assert orders(shop, f"{name}.example") == [(f"a@{name}.example", 7)]
+
+
 def test_a_bad_file_imports_nothing_and_the_user_learns_why(shop, subtests):
     good_rows = b'email,total,note\na@bad.example,1,"two\nlines"\n\nb@bad.example,2,\nc@bad.example,3,\n'
     files = {
@@ -110,7 +128,8 @@ def test_a_bad_file_imports_nothing_and_the_user_learns_why(shop, subtests):
         "Save the file as CSV with the encoding UTF-8.": good_rows + "d@bad.example,4,café\n".encode("cp1252"),
         "The file has no rows below the first.": HEADER,
         "The first row must name the column total once.": b"email\na@bad.example\n",
-        "The first row must name the column email once. Separate": b"email;total\na@bad.example;1\n",
+        "The first row must name the column email once. Separate": b"email|total\na@bad.example|1\n",
+        "Row 2, column total: Remove the thousands separator.": b"email;total\na@bad.example;1.000\n",
         "The first row must name the column email once.": b"\n",
     }
     users = [User(shop, f"user{number}") for number in range(len(files))]

@@ -75,6 +75,19 @@ def test_each_subscriber_gets_one_mail_despite_a_double_click_an_outage_and_a_de
     assert recipients(smtp, "May") == sorted(f"{number}@example.com" for number in range(29))
 
 
+@pytest.mark.parametrize("command", ["MAIL", "RCPT", "DATA"])
+@pytest.mark.parametrize(("reply", "state", "mails"), [("451 later", "SUCCEEDED", 1), ("550 never", "FAILED", 0)])
+def test_only_a_temporary_refusal_is_retried(shop, smtp, editor, command, reply, state, mails):
+    subject = f"{command} {reply}"
+    pk = draft(shop, subject, subscribers=1)
+    smtp.refusals = {command: [reply]}
+
+    editor.post(f"/newsletters/{pk}/", data={"send": ""})
+
+    assert final_states(shop, pk) == {state: 1}
+    assert len(recipients(smtp, subject)) == mails
+
+
 def test_a_mailing_keeps_its_rate_lets_other_tasks_pass_and_can_be_stopped(shop, smtp, editor):
     pk = draft(shop, "June", subscribers=200)
     begin = time.monotonic()

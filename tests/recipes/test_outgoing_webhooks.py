@@ -76,3 +76,18 @@ def test_a_silent_and_a_failing_endpoint_do_not_hold_up_another(shop):
 
     # The deliveries to the deleted endpoints end without another request.
     wait_for_all_deliveries(shop)
+
+
+def test_an_endpoint_that_trickles_its_answer_loses_its_slot_at_the_timeout(shop):
+    with (shop.folder / "shop/tasks.py").open("a") as tasks:
+        print("TIMEOUT_SECONDS = 1", file=tasks)
+    shop.deploy()
+    with Receiver() as receiver:
+        receiver.is_trickling = True
+        register(shop, "slow", receiver)
+
+        pay(shop, "slow", 1)
+
+        shop.wait_until(lambda: len(receiver.got) >= 2)  # The retry begins although the first answer has not ended.
+        receiver.is_trickling = False
+        wait_for_all_deliveries(shop)

@@ -11,6 +11,7 @@ import requests
 from tests.support.databases import connect
 from tests.support.deadlines import age_task
 from tests.support.programs import program_source
+from tests.support.sdk.recipe_project import printed_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_only("is what the guides address")]
 
@@ -75,8 +76,12 @@ class Appointment:
 
 @pytest.fixture(scope="module")
 def recipe(start_recipe):
-    probes = program_source(__file__, "reminders_probes")
-    return start_recipe("reminders", after={"shop/tasks.py": probes, "settings.py": 'TIME_ZONE = "UTC"'})
+    after = {
+        "settings.py": 'TIME_ZONE = "UTC"',
+        "shop/sending.py": printed_files("newsletters")["shop/sending.py"],
+        "shop/tasks.py": program_source(__file__, "reminders_probes"),
+    }
+    return start_recipe("reminders", after=after)
 
 
 def text_for(starts_at):

@@ -21,6 +21,7 @@ class MailServer(socketserver.ThreadingTCPServer):
         self.port = self.server_address[1]
         self.tls, self.is_implicit = tls, is_implicit
         self.is_down = False
+        self.refusals: dict[str, list[str]] = {}  # by command, the replies that it gets next
         self.got: list[EmailMessage] = []
         self.logins: list[list[str]] = []
 
@@ -47,6 +48,8 @@ class _Session(socketserver.StreamRequestHandler):
 
     def _answer(self, verb: str, *arguments: str) -> None:
         match verb.upper():
+            case refused if self.server.refusals.get(refused):
+                self._reply(self.server.refusals[refused].pop(0))
             case "EHLO":
                 self._reply("250-hello", *(["250-STARTTLS"] if self.server.tls else []), "250 AUTH PLAIN")
             case "STARTTLS":

@@ -2,6 +2,7 @@
 
 import json
 import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Self
@@ -25,13 +26,16 @@ def complete_body(request: BaseHTTPRequestHandler) -> bytes | None:
 
 
 class Receiver:
-    """`answers`: the next statuses; then 204. While `is_silent` is set, nobody gets an answer."""
+    """`answers`: the next statuses; then 204. While `is_silent` is set, nobody gets an answer.
+
+    While `is_trickling` is set, an answer's headers never end, but another byte arrives every 0.1 seconds.
+    """
 
     def __init__(self) -> None:
         self.got: list[Received] = []
         self.answers: list[int] = []
         self.answer_headers: dict[str, str] = {}
-        self.is_silent = False
+        self.is_silent = self.is_trickling = False
         self._goes = threading.Event()
         receiver = self
 
@@ -43,6 +47,10 @@ class Receiver:
                 if receiver.is_silent:
                     receiver._goes.wait(60)
                 self.send_response_only(receiver.answers.pop(0) if receiver.answers else 204)
+                with suppress(ConnectionError):  # The sender gives up.
+                    while receiver.is_trickling and not receiver._goes.wait(0.1):
+                        self.flush_headers()
+                        self.wfile.write(b"X")
                 for name, value in receiver.answer_headers.items():
                     self.send_header(name, value)
                 self.send_header("Content-Length", "0")

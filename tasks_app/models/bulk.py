@@ -107,3 +107,20 @@ class StandingCancel(models.Model):
 
     def __str__(self) -> str:
         return self.cancel_id
+
+
+class CancelRemainder(models.Model):
+    """A batch of descendants that a cancel of a large tree has found, and has had no time for."""
+
+    remainder_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
+    root_id = IdField(db_comment="the task whose tree is being canceled")
+    follows_replays = models.BooleanField(db_comment="whether the cancel covers the replays of descendants")
+    task_ids = LongTextField(db_comment="JSON list of the descendants' IDs")
+
+    class Meta:
+        db_table = "orbit_cancel_remainder"
+        default_permissions = ()
+        indexes = [models.Index(fields=["root_id", "follows_replays", "remainder_id"], name="remainder_of_root")]
+
+    def __str__(self) -> str:
+        return self.remainder_id

@@ -8,12 +8,12 @@ over the tasks: the first cancels all but the blockers, and the second cancels t
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.models import Child
 from tasks_app.states import LEASED, TaskState
 
 ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND  # after this time, a cancel's second pass is no longer expected
@@ -30,7 +30,7 @@ def defer_blockers(
     `with_descendants` names the tasks whose descendants the cancel covers too. Those in `parents_last` count as
     blockers if they have children, so that they end after their descendants.
     """
-    parents = _parents_among([row for row in rows if row.task_id in with_descendants])
+    parents = _parents_among(ledger.tx, [row for row in rows if row.task_id in with_descendants])
     # A task has followers if a later task has joined its sequence.
     blocker_ids = sequences.with_followers(ledger.tx, rows) | parents.intersection(parents_last)
     for row in rows:
@@ -50,13 +50,19 @@ def defer_blockers(
     return blocker_ids
 
 
-def _parents_among(rows: Sequence[TaskRow]) -> set[str]:
+def _parents_among(tx: Tx, rows: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks that have children of their own, or may have inherited some."""
-    started = [row.task_id for row in rows if row.attempts]
-    parents = set(Child.objects.filter(parent_id__in=started).values_list("parent_id", flat=True).distinct())
+    parents = _with_children(tx, {row.task_id for row in rows if row.attempts})
     replays = [row for row in rows if row.replayed_from]
-    original_ids = {row.replayed_from for row in replays} | {row.first_task_id for row in replays if row.first_task_id}
-    originals = Child.objects.filter(parent_id__in=original_ids).values_list("parent_id", flat=True).distinct()
-    with_children = set(originals)
+    original_ids = {task_id for row in replays for task_id in (row.replayed_from, row.first_task_id) if task_id}
+    with_children = _with_children(tx, original_ids)
     heirs = {row.task_id for row in replays if row.steps or {row.replayed_from, row.first_task_id} & with_children}
     return parents | heirs
+
+
+def _with_children(tx: Tx, task_ids: Collection[str]) -> set[str]:
+    """Returns those of the tasks that have children. It reads one link of each, however many there are."""
+    if not task_ids:
+        return set()
+    seek = f"SELECT parent_id FROM orbit_child{tx.dialect.force_index('child_of_parent')} WHERE parent_id = %s LIMIT 1"
+    return {parent_id for (parent_id,) in tx.rows(tx.dialect.union_all([seek] * len(task_ids)), sorted(task_ids))}

@@ -2,12 +2,18 @@
 
 The walk leaves out two kinds of task, together with their own descendants: a child that undoes its parent's work, and a
 debounced task that a call from outside the tree still wants. To find the latter, it withdraws the tree's own calls.
+
+A walk that runs out of time stores the rest of its generation as a *remainder*, and the next call continues there. A
+remainder only saves reading, so it is harmless to lose one.
 """
 
+import json
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
@@ -15,8 +21,10 @@ from tasks_app.domain.tasks.cancels import merged_calls
 from tasks_app.domain.tasks.cancels.merged_calls import MERGE_ID_SQL, Calls
 from tasks_app.domain.tasks.queries.replay_order import in_batches
 from tasks_app.domain.tasks.queries.tree_links import tasks_below
+from tasks_app.domain.tasks.workflows.cancel_blockers import ABANDONED_AFTER_US
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Descendant, Task
+from tasks_app.models.bulk import CancelRemainder
 from tasks_app.shared.child_counts import with_continued_originals
 from tasks_app.states import FINAL_STATES
 
@@ -43,6 +51,25 @@ class Member(NamedTuple):
     root_id: str
 
 
+def with_remainders(roots: Mapping[str, Root]) -> dict[str, Root]:
+    """Returns the roots below which an earlier walk of the same kind has left a remainder."""
+    stored: set[tuple[str, bool]] = set()
+    for batch in in_batches(list(roots)):
+        remainders = CancelRemainder.objects.filter(root_id__in=batch)
+        stored.update(remainders.values_list("root_id", "follows_replays").distinct())
+    return {root_id: root for root_id, root in roots.items() if (root_id, root.follows_replays) in stored}
+
+
+def take_remainder(root_id: str, root: Root) -> list[str]:
+    """Removes and returns the oldest batch of the root's remainder. It is empty if there is none."""
+    remainders = CancelRemainder.objects.filter(root_id=root_id, follows_replays=root.follows_replays)
+    oldest = remainders.order_by("pk").first()
+    if oldest is None:
+        return []
+    run_idempotent_transaction(lambda tx: CancelRemainder.objects.filter(pk=oldest.pk).delete())
+    return list(json.loads(oldest.task_ids))
+
+
 class TreeWalk:
     """One walk below several roots. Its dictionaries map task IDs to their roots."""
 
@@ -56,7 +83,42 @@ class TreeWalk:
         # A canceled root may be a debounced call whose work a newer task has taken over.
         merge_ids = merged_calls.merge_ids(canceled_root_ids)
         _wanted, by_id = self._withdraw({task_id: (merge_id, task_id) for task_id, merge_id in merge_ids.items()})
-        seen = set(canceled_root_ids)
+        return self._descend(parents, by_id, set(canceled_root_ids), is_whole=True)
+
+    def generations_from(self, task_ids: Sequence[str]) -> Iterator[list[Member]]:
+        """Yields these descendants of the walk's only root, and then their descendants."""
+        (root_id,) = self._roots
+        return self._descend({}, dict.fromkeys(task_ids, root_id), set(), is_whole=False)
+
+    def store_remainder(self, members: Sequence[Member], batch_size: int) -> None:
+        """Stores the members in batches, except for the roots that have too few to be worth it.
+
+        It also deletes the remainders of cancels that never returned.
+        """
+        by_root = defaultdict(list)
+        for member in members:
+            by_root[member.root_id].append(member.task_id)
+        batches = [
+            (root_id, batch)
+            for root_id, task_ids in by_root.items()
+            if len(task_ids) >= batch_size
+            for batch in in_batches(task_ids, batch_size)
+        ]
+
+        def store(tx: Tx) -> None:
+            rows = [
+                CancelRemainder(ids.new_id(tx.now_us), root_id, self._roots[root_id].follows_replays, json.dumps(batch))
+                for root_id, batch in batches
+            ]
+            CancelRemainder.objects.bulk_create(rows, batch_size=100)
+            CancelRemainder.objects.filter(pk__lt=ids.id_floor(tx.now_us - ABANDONED_AFTER_US)).delete()
+
+        if batches:
+            run_idempotent_transaction(store)
+
+    def _descend(
+        self, parents: dict[str, str], by_id: dict[str, str], seen: set[str], *, is_whole: bool
+    ) -> Iterator[list[Member]]:
         has_met_ended_task = False
         while parents or by_id:
             members = [member for member in self._read(parents, by_id) if member.task_id not in seen]
@@ -75,7 +137,7 @@ class TreeWalk:
                 has_met_ended_task |= member.state in FINAL_STATES
                 if member.replayed_as and self._roots[member.root_id].follows_replays:
                     by_id[member.replayed_as] = member.root_id
-            if has_met_ended_task and not parents and not by_id:
+            if is_whole and has_met_ended_task and not parents and not by_id:
                 by_id, has_met_ended_task = self._relinked(seen), False
 
     def _continued_originals(self) -> dict[str, str]:

@@ -12,7 +12,7 @@ Admission looks for that mark (`cancel_of_late_child`), and cancels such a child
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
@@ -31,7 +31,7 @@ from tasks_app.domain.tasks.queries.replay_order import chains, in_batches
 from tasks_app.domain.tasks.records.rows import TaskRow, lock, require_visible, wrong_state
 from tasks_app.domain.tasks.workflows.cancel_blockers import defer_blockers
 from tasks_app.domain.tasks.workflows.children import flows_among
-from tasks_app.domain.tasks.workflows.tree_walk import Member, Root, TreeWalk
+from tasks_app.domain.tasks.workflows.tree_walk import Member, Root, TreeWalk, take_remainder, with_remainders
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, OrbitError
 from tasks_app.models import Child, Event, Task
@@ -214,6 +214,7 @@ class _Pass:
         self._principal = principal
         self._cancels = cancels
         self._is_first = is_first
+        self._canceled_ids: set[str] = set()  # the roots that have ended as CANCELED
 
     def run(self, is_over: Callable[[], bool]) -> Cancellations:
         done = Cancellations()
@@ -224,15 +225,49 @@ class _Pass:
             for task_id, cancel in self._cancels.items()
             if cancel.scope is not Scope.TASK and task_id not in done.errors and task_id not in done.spared
         }
-        canceled_ids = [task_id for task_id in roots if done.outcomes[task_id] is Outcome.CANCELED]
-        for generation in TreeWalk(self._principal, roots).generations(canceled_ids):
-            for members in in_batches(sorted(self._cancelable(generation, done)), BATCH_TASKS_MAX):
+        self._canceled_ids = set(done.task_ids(Outcome.CANCELED))
+        # A large tree that an earlier call has left unfinished comes last, so that it does not hold up the others.
+        resumed = with_remainders(roots) if self._is_first else {}
+        others = {task_id: root for task_id, root in roots.items() if task_id not in resumed}
+        is_complete = self._walk(others, done, is_over)
+        for root_id, root in resumed.items():
+            is_complete = is_complete and self._continue_walk(root_id, root, done, is_over)
+        if is_complete:
+            self._walk(resumed, done, is_over)  # Only a whole walk shows that nothing is left.
+        else:
+            done.outcomes |= dict.fromkeys(resumed, Outcome.UNFINISHED)
+        return done
+
+    def _walk(self, roots: Mapping[str, Root], done: Cancellations, is_over: Callable[[], bool]) -> bool:
+        """Cancels the descendants of the roots. Returns False if the time ran out."""
+        walk = TreeWalk(self._principal, roots)
+        return self._cancel_generations(walk, walk.generations(self._canceled_ids & roots.keys()), done, is_over)
+
+    def _continue_walk(self, root_id: str, root: Root, done: Cancellations, is_over: Callable[[], bool]) -> bool:
+        """Cancels the remainder of an earlier walk, with its descendants. Returns False if the time ran out."""
+        walk = TreeWalk(self._principal, {root_id: root})
+        while not (done.descendants and is_over()):
+            task_ids = take_remainder(root_id, root)
+            if not task_ids:
+                return True
+            if not self._cancel_generations(walk, walk.generations_from(task_ids), done, is_over):
+                break
+        return False
+
+    def _cancel_generations(
+        self, walk: TreeWalk, generations: Iterable[list[Member]], done: Cancellations, is_over: Callable[[], bool]
+    ) -> bool:
+        for generation in generations:
+            members = sorted(self._cancelable(generation, done))
+            for start in range(0, len(members), BATCH_TASKS_MAX):
                 # A call stops only after it has canceled a descendant, so that each repeat makes progress.
                 if done.descendants and is_over():
+                    walk.store_remainder(members[start:], BATCH_TASKS_MAX)
                     done.outcomes |= {member.root_id: Outcome.UNFINISHED for member in generation}
-                    return done
-                done.update(run_idempotent_transaction(partial(self._cancel_descendants, members)))
-        return done
+                    return False
+                batch = members[start : start + BATCH_TASKS_MAX]
+                done.update(run_idempotent_transaction(partial(self._cancel_descendants, batch)))
+        return True
 
     def _cancelable(self, generation: Sequence[Member], done: Cancellations) -> list[Member]:
         """Returns the members that the principal can cancel, and notes the others in `done`."""

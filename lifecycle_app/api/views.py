@@ -218,7 +218,7 @@ class OperationFavorite(Endpoint):
         summary="Remove a favourite",
         description="This request is idempotent.",
         parameters=[GID_IN_PATH, REQUESTER_IN_PATH],
-        responses={200: Returns(response_object(favorite={"type": "null"}), "The gid is no longer a favourite.")},
+        responses={200: Returns(response_object(favorite=nullable(ref("Favorite"))), "Removed. `favorite` is null.")},
     )
     def delete(self, request: Request, gid: str, requester: str) -> HttpResponse:
         parsed_gid = _gid_of(gid)

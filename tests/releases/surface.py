@@ -233,6 +233,9 @@ def urls() -> Iterator[Entry]:
 
 def http_api() -> Iterator[Entry]:
     document = json.loads(Path("docs/api/openapi.json").read_text())
+    # Released SDKs also need the routes that are no longer published.
+    if full_document := getattr(importlib.import_module("tasks_app.api.views.docs_views"), "full_document", None):
+        document = full_document()
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
             route = f"route {method.upper()} {re.sub(r'{[^}]+}', '{}', path)}"

@@ -5,16 +5,15 @@ import re
 import secrets
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from django.conf import settings
 from django.test import Client
 
 from bench.admin_pages.growth import Case, _tenant
 from lifecycle_app.domain import delivery, metering
 from lifecycle_app.models import LifecycleTask, StorageNode
 from tasks_app.api.description.examples import EXAMPLES, YOUR_ID
+from tasks_app.api.views.docs_views import full_document
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import statistics
 from tasks_app.instants import to_datetime
@@ -44,8 +43,7 @@ def cases() -> Iterator[Case]:
     tenant = _tenant.with_history()
     api = _Api(tenant)
     api.cancel_all()
-    document = json.loads((Path(settings.BASE_DIR) / "docs/api/openapi.json").read_text())
-    for path, operations in document["paths"].items():
+    for path, operations in full_document()["paths"].items():
         for method, operation in operations.items():
             if operation["operationId"] not in LEFT_OUT:
                 yield Case(f"{method.upper()} {path}", _example_call(api, method, path, operation))
@@ -88,7 +86,7 @@ def _example_call(api: _Api, method: str, path: str, operation: Json) -> partial
     """Creates what the operation acts on, and returns its call."""
     name, tenant = operation["operationId"], api.tenant
     values: Json = {"queue_id": tenant.queue_id, "queue_ids": [tenant.queue_id], "alert_id": YOUR_ID}
-    values |= {"name": _unused(), "idempotency_key": None, "requester": "ana"}
+    values |= {"queue": tenant.queue_id, "name": _unused(), "idempotency_key": None, "requester": "ana"}
     if name == "delete_queue":
         values["queue_id"] = tenant.queue(_unused())
     if "{queue_id}" in path:

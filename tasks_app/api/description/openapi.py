@@ -8,6 +8,8 @@ refers to one.
 """
 
 import inspect
+import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
@@ -26,6 +28,7 @@ from tasks_app.wire.json_schema import STRING, Schema, array_of, declared, descr
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 BEARER: Final = "bearer"
+_INTERNAL: Final = "x-internal"
 _COMMON_ERROR_STATUSES: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # any request can return these
 # The descriptions of the IDs in paths, by parameter name. Most IDs need none.
 _PATH_IDS: Final = {
@@ -87,8 +90,10 @@ class Returns:
             document["headers"] = {name: {"description": text, "schema": STRING} for name, text in self.headers.items()}
         if self.data is not None:
             data = self.data
-            if optional_members:
-                data = {**data, "properties": {**data.get("properties", {}), **optional_members}}
+            if optional_members and "$ref" in data:  # Client generators ignore what is beside a `$ref`.
+                data = {"allOf": [data, {"type": "object", "properties": optional_members}]}
+            elif optional_members:
+                data = {**data, "properties": {**data["properties"], **optional_members}}
             document["content"] = _content(response_object(request_id=ref("Id"), data=data))
         return document
 
@@ -143,6 +148,7 @@ class operation:
     error_statuses: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
     # True if the method's transaction reads the credential again, so that `Endpoint` may check a cached copy of it.
     reads_credential: bool = False
+    public: bool = True  # False for a route that only Orbit's SDK uses, which the published document leaves out
 
     @cached_property
     def actions(self) -> tuple[Action, ...]:
@@ -185,6 +191,8 @@ class operation:
             "parameters": [parameter.document() for parameter in (*in_path, *self.parameters)],
             "responses": {str(status): responses[status] for status in sorted(responses)},
         }
+        if not self.public:
+            document[_INTERNAL] = True
         if self.body_schema:
             document["requestBody"] = _request_body(self.body_schema, is_required=bool(self.body))
         return document
@@ -249,3 +257,24 @@ def complete(result: Schema, **hook_arguments: Any) -> Schema:
         BEARER: {"type": "http", "scheme": "bearer", "description": "A credential for one namespace."}
     }
     return result
+
+
+def public_part(document: Schema) -> Schema:
+    """Returns the document without the operations that only the SDK uses, and the schemas that only they need."""
+    paths: dict[str, Schema] = {}
+    for path, methods in document["paths"].items():
+        for method, described_operation in methods.items():
+            if _INTERNAL not in described_operation:
+                paths.setdefault(path, {})[method] = described_operation
+    schemas = document["components"]["schemas"]
+    used: set[str] = set()
+    found = _references(paths)
+    while found:
+        used |= found
+        found = _references([schemas[name] for name in found]) - used
+    components = {**document["components"], "schemas": {name: schemas[name] for name in sorted(used)}}
+    return {**document, "paths": paths, "components": components}
+
+
+def _references(value: object) -> set[str]:
+    return set(re.findall(r"#/components/schemas/(\w+)", json.dumps(value)))

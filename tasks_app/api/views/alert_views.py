@@ -28,6 +28,7 @@ _ALERT: Final = response_object(
 class AlertsClaim(Endpoint):
     @operation(
         "claim_alerts",
+        public=False,
         action=Action.TASKS_READ,
         further_actions=[Action.WORKERS_CONSUME],  # A credential that only reads must not be able to silence alerts.
         summary="Claim the next alert",
@@ -49,6 +50,7 @@ class AlertsClaim(Endpoint):
 class AlertConfirm(Endpoint):
     @operation(
         "confirm_alert",
+        public=False,
         action=Action.TASKS_READ,
         further_actions=[Action.WORKERS_CONSUME],
         summary="Confirm that an alert was sent",

@@ -13,7 +13,9 @@ from django.utils.http import parse_etags
 from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.views import SpectacularSwaggerSplitView
 
+from tasks_app.api.description.openapi import public_part
 from tasks_app.api.responses.errors import STATUS, safe_only
+from tasks_app.wire.json_schema import Schema
 
 _REPEAT_LATER: Final = "Repeat the same request with the same key after `retry_after_ms`."
 # code: (what it means, what to do)
@@ -72,12 +74,17 @@ _generating = threading.Lock()  # drf-spectacular's generator changes shared sta
 def openapi_document() -> bytes:
     """The OpenAPI 3.1 document of this process; its URLs never change while it runs."""
     with _generating:
-        return _generate_document()
+        return _public_document()
 
 
 @functools.cache
-def _generate_document() -> bytes:
-    return _encode(SchemaGenerator().get_schema(request=None, public=True))
+def _public_document() -> bytes:
+    return _encode(public_part(full_document()))
+
+
+def full_document() -> Schema:
+    """Generates the document with the routes that only the SDK uses."""
+    return dict(json.loads(_encode(SchemaGenerator().get_schema(request=None, public=True))))
 
 
 def _encode(document: object) -> bytes:

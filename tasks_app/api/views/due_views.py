@@ -32,6 +32,7 @@ _QUEUE_HANDLERS: Final = response_object(
 class TasksDue(Endpoint):
     @operation(
         "find_due_work",
+        public=False,
         action=Action.WORKERS_CONSUME,
         summary="Find out whether any work is left for a worker",
         description="Future tasks, paused tasks and those that other workers run do not count. It changes nothing.",
@@ -56,6 +57,7 @@ class TasksDue(Endpoint):
 class TasksAdvance(Endpoint):
     @operation(
         "advance_postponed_tasks",
+        public=False,
         action=Action.WORKERS_CONSUME,
         summary="Shorten the waits of tasks that workers have postponed",
         description="It fills the next 15 seconds with up to 500 tasks, and never extends a wait. You can repeat it.",
@@ -85,6 +87,7 @@ def _name(fields: Fields, member: str) -> str:
 class ReadyHandlers(Endpoint):
     @operation(
         "list_ready_handlers",
+        public=False,
         action=Action.TASKS_READ,
         summary="List the handlers that have READY tasks, by queue",
         description="Tasks count even if a pause or a limit holds them back.",

@@ -138,6 +138,7 @@ class PlansDelete(Endpoint):
 class PlansSync(Endpoint):
     @operation(
         "sync_plans",
+        public=False,
         action=Action.PLANS_MANAGE,
         summary="Sync the plans that a program declares in code",
         description=(

@@ -13,6 +13,7 @@ from tasks_app.wire.json_schema import STRING, nullable, response_object
 class Recovery(Endpoint):
     @operation(
         "get_recovery",
+        public=False,
         action=Action.TASKS_READ,
         summary="Get the token of the last recovery from a backup",
         description="The token is the time of the recovery, in microseconds since the epoch.",

@@ -7,14 +7,14 @@ from typing import Any
 
 from jsonschema import Draft202012Validator
 
-from tasks_app.api.views.docs_views import openapi_document
+from tasks_app.api.views.docs_views import full_document
 
 Document = dict[str, Any]
 
 
 @functools.cache
 def document() -> Document:
-    return dict(json.loads(openapi_document()))
+    return full_document()
 
 
 @functools.cache

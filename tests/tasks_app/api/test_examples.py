@@ -9,14 +9,15 @@ from tests.lifecycle_app.site import UpstreamPlay
 from tests.support.api import Api
 from tests.support.deadlines import expire_leases
 from tests.support.worker_sockets import WorkerSocket
+from tests.tasks_app.api.openapi_conformance import document
 
 
 class Reader:
-    """Sends the examples in a server's document. `known` has the ids of the reader's own objects."""
+    """Sends the examples in the API's document. `known` has the ids of the reader's own objects."""
 
     def __init__(self, api: Api) -> None:
         self.api = api
-        paths = api.get("/v1/openapi.json").json["paths"]
+        paths = document()["paths"]
         self.operations = {one["operationId"]: (verb, path, one) for path in paths for verb, one in paths[path].items()}
         self.untried = dict.fromkeys(self.operations)
         self.known: dict[str, Any] = {"alert_id": "1" * 32}

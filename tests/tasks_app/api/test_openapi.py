@@ -1,5 +1,6 @@
 """The OpenAPI document says what the views do."""
 
+import json
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -65,6 +66,23 @@ def test_every_method_of_every_endpoint_is_in_the_document():
     assert served <= {(path, method) for path, method, _ in OPERATIONS}
 
 
+def test_the_published_document_leaves_out_what_only_the_sdk_uses():
+    published = json.loads(docs_views.openapi_document())
+    assert "/v1/tasks:due" in document()["paths"].keys() - published["paths"].keys()
+    assert set(re.findall(r"#/components/schemas/(\w+)", str(published))) == set(published["components"]["schemas"])
+    validate_schema(published)
+
+
+def test_no_schema_has_a_form_that_client_generators_get_wrong():
+    def check(schema: dict[str, Any]) -> dict[str, Any]:
+        assert not {"$ref", "properties"} <= schema.keys(), schema  # Its generated type would be empty.
+        members = schema.get("properties", {}).values()
+        assert not any(member.get("type") == "null" for member in members), schema  # TypeScript would import `Null`.
+        return schema
+
+    json.loads(json.dumps(document()), object_hook=check)
+
+
 def test_operation_ids_are_unique_words_without_a_colon():
     names = [operation["operationId"] for _, _, operation in OPERATIONS]
     assert len(set(names)) == len(names)
@@ -100,7 +118,7 @@ def test_the_shape_of_a_request_has_the_members_that_are_read():
 def test_concurrent_first_requests_generate_the_document_once(monkeypatch):
     calls, real = [], docs_views.SchemaGenerator
     monkeypatch.setattr(docs_views, "SchemaGenerator", lambda: calls.append(1) or real())
-    docs_views._generate_document.cache_clear()
+    docs_views._public_document.cache_clear()
 
     with ThreadPoolExecutor(8) as pool:
         documents = set(pool.map(lambda _: docs_views.openapi_document(), range(8)))

@@ -153,6 +153,7 @@ class Task(models.Model):
     sequence_continues = models.BooleanField(
         null=True, db_comment="true if its sequence continues after it fails, otherwise NULL"
     )
+    restored_at = InstantField(null=True, db_comment="time of a recovery before which it may have run without a record")
     retry_on_request = models.BooleanField(null=True, db_comment="true if the retry mode is ON_REQUEST, otherwise NULL")
 
     class Meta:

@@ -84,6 +84,7 @@ class TaskPage(OrbitModelAdmin):
         "sequence_continues",
         "is_debounced",
         "follows_id",
+        "restored_at",
     )
     panel_template = "orbit/task.html"
     evidence_template = "orbit/task/evidence.html"

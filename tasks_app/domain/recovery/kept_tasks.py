@@ -7,9 +7,8 @@ The restored database shows each task as it was at the backup. Orbit has no reco
 - UNKNOWN if it is not, or if it has an *open* step: one that has begun and has no recorded outcome.
 - ENDED if it had ended without success before the backup. It stays so, but may have been replayed since.
 
-The recovery also raises each such task's fencing token to `period.token`, which is the time of the recovery. Ordinary
-tokens only count claims, and are far smaller. So every message from an attempt of the lost period is refused, and the
-large token marks the task as recovered.
+The recovery also marks each such task with its own time, `period.token` (`rules/restores.py`). That raises the fencing
+token, so every message from an attempt of the lost period is refused.
 """
 
 from collections import Counter
@@ -80,7 +79,7 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     rows = [row for row in lock(tx, fates).values() if row.fencing_token < token]
     ledger = Ledger(tx)
     for row in rows:
-        ledger.note(row, changes={"fencing_token": token})  # changes the column, but not the state
+        ledger.note(row, changes={"fencing_token": token, "restored_at": token})  # The state does not change.
     ledger.flush(is_last=False)  # The counters wait for the last flush.
     # An UNDONE step had no effect before the backup, but may have run again in the lost period. In a recovered task,
     # `steps.py` guards against that only for a step that has never begun (`may_repeat_lost_step`). Clearing `begun_at`
@@ -88,7 +87,7 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):
-            continue  # It waits in a sequence. Once it is the head, a sweep sees its token and decides its fate.
+            continue  # It waits in a sequence. Once it is the head, a sweep sees its mark and decides its fate.
         if fates[row.task_id] is Fate.UNKNOWN:
             details = open_step_as_details(row.task_id) if row.steps == Steps.OPEN else None
             make_unknown(ledger, row, step_details=details)

@@ -13,11 +13,7 @@ ACTOR: Final = audit.command("orbit_recover")
 
 
 class LostPeriod(NamedTuple):
-    """The end of the lost period, and the fencing token that marks the tasks that may have run in it.
-
-    No task started after `ended_at`. `token` is the time of the recovery. The recovery raises fencing tokens to it,
-    and such a large token is recognizable, because ordinary ones only count a task's claims.
-    """
+    """The end of the lost period, after which no task started, and the time of the recovery, which marks tasks."""
 
     ended_at: int
     token: int

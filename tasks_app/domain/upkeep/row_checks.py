@@ -30,6 +30,7 @@ class _TaskAttempt(NamedTuple):
     task_state: str
     starts: int
     task_token: int
+    restored_at: int | None
     current_attempt_id: str | None
     attempt_id: str | None
     number: int
@@ -40,7 +41,7 @@ class _TaskAttempt(NamedTuple):
 def attempts() -> Iterator[Finding]:
     """Checks that only RUNNING tasks have a live attempt, attempts match starts, and fencing tokens increase."""
     rows = walk(
-        "SELECT t.task_id, t.state, t.attempts, t.fencing_token, t.attempt_id, a.attempt_id, a.number,"
+        "SELECT t.task_id, t.state, t.attempts, t.fencing_token, t.restored_at, t.attempt_id, a.attempt_id, a.number,"
         " a.fencing_token, a.state FROM orbit_task t LEFT JOIN orbit_attempt a ON a.task_id = t.task_id"
         " WHERE t.task_id > %s AND t.task_id <= %s ORDER BY t.task_id, a.number"
     )
@@ -59,6 +60,8 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
     tokens_increase = tokens == sorted(set(tokens))
     if not tokens_increase or any(token > task.task_token for token in tokens):
         yield f"has the fencing token {task.task_token}, but its attempts have {tokens}"
+    if task.task_token < (task.restored_at or 0):
+        yield f"was marked by the recovery {task.restored_at}, but has the lower fencing token {task.task_token}"
     live = [row.attempt_id for row in attempt_rows if row.state == AttemptState.RUNNING]
     expected_live = [task.current_attempt_id] if task.task_state == TaskState.RUNNING else []
     if live != expected_live:

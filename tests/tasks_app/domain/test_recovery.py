@@ -3,9 +3,12 @@
 import io
 import json
 from dataclasses import replace
+from importlib import import_module
 
 import pytest
+from django.apps import apps
 from django.core.management import CommandError, call_command
+from django.db import connection
 
 from lifecycle_app.domain.ownership import Owner, beat
 from orbit_project.management.commands.orbit_recover import Command
@@ -524,3 +527,25 @@ def test_an_ended_task_has_a_token_if_what_follows_it_may_have_run(tenant):
 
     assert int(token) == f.row(due).fencing_token
     assert tokens == [token, token, token, None, None]
+
+
+def test_the_migration_marks_the_tasks_whose_tokens_an_earlier_release_has_raised(tenant, monkeypatch):
+    migration = import_module("tasks_app.migrations.0063_mark_restored_tasks")
+    monkeypatch.setattr(migration, "BATCH_ROWS", 1)
+    plain, raised = (f.submit(tenant, delay_ms=60_000) for _ in range(2))
+    f.set_columns(raised, fencing_token=f.now())
+
+    migration.mark_tasks(apps, connection.schema_editor())
+
+    f.come_due(plain)
+    f.come_due(raised)
+    assert (f.state(plain), f.state(raised)) == (S.READY, S.UNKNOWN)
+
+
+def test_a_marked_task_that_a_worker_releases_once_is_not_delayed(tenant):
+    task_id, recovered_at = f.submit(tenant, retry=f.SAFE), f.now()
+    f.set_columns(task_id, fencing_token=recovered_at, restored_at=recovered_at)
+
+    f.release(f.claim_one(tenant))
+
+    assert f.claim_ids(tenant) == [task_id]

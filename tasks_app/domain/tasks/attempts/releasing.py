@@ -46,9 +46,9 @@ def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
     """Returns the changes that delay a task that is claimed and released repeatedly. It keeps its position."""
-    # Every claim raises the fencing token by one, so the token is the number of claims. Those that ended in an attempt
-    # or a yield had a good reason, and do not count.
-    unstarted_claims = row.fencing_token - row.attempts - row.yields
+    # Every claim raises the fencing token by one, from 0 or from the time of a recovery. Claims that ended in an
+    # attempt or a yield had a good reason, and do not count.
+    unstarted_claims = row.fencing_token - (row.restored_at or 0) - row.attempts - row.yields
     excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
     # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`, and then doubles with each count. It is meant for workflows
     # that restart without progress. Adding that number makes the delay begin with the first excess claim.

@@ -1,7 +1,7 @@
 """Keeps a task from repeating work whose record was lost when the database was restored from a backup.
 
 A task that is unfinished in the backup may have run afterwards. The *recovery* that follows a restore marks each task
-that may have run: it raises the task's fencing token to the current time. `may_have_run` recognizes such a token.
+that may have run (`rules/restores.py`).
 
 A marked task that must not run twice becomes UNKNOWN (`make_unknown`). One that is safe to repeat runs again. It may
 have steps or children that must not run twice, but Orbit cannot know that beforehand. So Orbit asks about each of them
@@ -18,7 +18,7 @@ from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.instants import from_datetime
 from tasks_app.models import Inquiry, Task
 from tasks_app.rules.attempt_items import UNDECLARED, error_json
-from tasks_app.rules.restores import RESTORED, may_have_run
+from tasks_app.rules.restores import RESTORED
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryMode, Steps, TaskState
 
 _MESSAGE: Final = "the database was restored from a backup, and this {} may have run after the backup was made"
@@ -60,17 +60,17 @@ def _is_looking_for_completion_record(row: TaskRow) -> bool:
 
 def must_not_start(row: TaskRow) -> bool:
     """Whether a task that has just become due is unsafe to repeat, and may have run before a restore."""
-    return may_have_run(row.fencing_token) and row.retry_mode == RetryMode.NEVER and not row.attempts
+    return row.may_have_run and row.retry_mode == RetryMode.NEVER and not row.attempts
 
 
 def token_of_replay(source: Task) -> int:
-    """Returns the first fencing token for a replay of `source`: 0, or the mark that a recovery gave `source`.
+    """Returns the time of the recovery that marks a replay of `source`, or 0.
 
     The replay inherits the mark if its own work may have been done after the backup. There are two such cases. If
     `source` ended before the recovery, it may have been replayed already. If `source` is safe to repeat, it may have
     run later steps of its workflow, which the replay will reach.
     """
-    # If the task is marked, its fencing token is the time of the recovery, so it can be compared with a time.
-    ended_before = source.finished_at is not None and from_datetime(source.finished_at) < source.fencing_token
-    is_in_doubt = may_have_run(source.fencing_token) and (ended_before or source.retry_mode == RetryMode.SAFE)
-    return int(source.fencing_token) if is_in_doubt else 0
+    if source.restored_at is None:
+        return 0
+    ended_before = source.finished_at is not None and source.finished_at < source.restored_at
+    return from_datetime(source.restored_at) if ended_before or source.retry_mode == RetryMode.SAFE else 0

@@ -27,7 +27,6 @@ from tasks_app.domain.tasks.records import rows
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
 from tasks_app.models import SequencePlace, Task
-from tasks_app.rules.restores import may_have_run
 from tasks_app.states import FINAL_STATES, TaskState
 
 BEHIND_MESSAGE: Final = "the task waits for an earlier task of its sequence"
@@ -188,7 +187,7 @@ def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewH
     for task, due_at in heads:
         now_us = max(tx.now_us, task.created_at)  # It may have been accepted after we read the clock.
         available_at = max(now_us, due_at or 0)
-        needs_sweep = task.task_id in must_wait or task.is_past_deadline(now_us) or may_have_run(task.fencing_token)
+        needs_sweep = task.task_id in must_wait or task.is_past_deadline(now_us) or task.may_have_run
         is_ready = task.state is TaskState.SCHEDULED and available_at == now_us and not needs_sweep
         new_heads.append(NewHead(task, available_at, is_ready))
     return new_heads

@@ -58,17 +58,17 @@ class TaskView:
     error: str | None = None
     superseded_by: str | None = None
     erased_at: int | None = None
-    fencing_token: int = 0
+    restored_at: int | None = None  # the recovery that has marked it
     recovered_at: int | None = None  # when the database was last recovered after a restore
 
     @property
     def restore_token(self) -> int | None:
-        """The fencing token that marks this task's follow-up tasks as possibly run already, or else None.
+        """The time that marks this task's follow-up tasks as possibly run already, or else None.
 
         If the database was restored from a backup, a follow-up task may have run in the time that the restore erased.
         """
         return token_after_ending(
-            self.fencing_token,
+            self.restored_at,
             self.recovered_at,
             created_at=self.created_at,
             finished_at=self.finished_at,
@@ -83,7 +83,7 @@ _COLUMNS: Final = (
     " t.updated_at, t.retry_mode, t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms,"
     " t.multiplier, t.fairness_key, t.unique_key, t.is_sensitive, t.tags, t.sequence_key, t.sequence_continues,"
     " t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
-    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at, t.fencing_token,"
+    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at, t.restored_at,"
     " (SELECT i.recovered_at FROM orbit_database_identity i WHERE i.identity_id = 1)"
 )
 _RETRY_COLUMNS: Final = slice(16, 22)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`

@@ -10,7 +10,7 @@ An inquiry is opened in three situations:
   *open step*: one that must not run twice, and has begun without a known outcome (`open_if_declared`).
 - An atomic task is about to end without success, although an attempt may have committed (`kind_before_ending`).
 - The database was restored from a backup, and the task may have run after the backup (`is_needed_before_start`). The
-  *recovery* marks such a task by raising its fencing token to the current time, which `may_have_run` recognizes.
+  *recovery* marks such a task with `restored_at`.
 """
 
 from collections.abc import Collection
@@ -22,10 +22,9 @@ from django.conf import settings
 from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.records.rows import TaskRow
-from tasks_app.instants import US_PER_MS
+from tasks_app.instants import US_PER_MS, from_datetime
 from tasks_app.models import Attempt, Inquiry, Step
 from tasks_app.rules.attempt_items import UNDECLARED, AttemptRef, Declaration, Starter
-from tasks_app.rules.restores import may_have_run
 from tasks_app.states import AttemptState, InquiryKind, RetryMode, Steps, StepState, TaskState
 
 
@@ -101,13 +100,13 @@ def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
     """Whether a worker must check the task's outcome before it starts, because it may have run before a restore.
 
     The recovery has let this task run again because its retry mode is SAFE. Its handler may still have a reconcile
-    function, but the server learns that only from the worker that starts it. The recovery set the fencing token to its
-    own time, so an inquiry that was opened after that time has already made the check.
+    function, but the server learns that only from the worker that starts it. An inquiry that was opened after the
+    recovery has already made the check.
     """
-    was_taken_for_safe = may_have_run(row.fencing_token) and row.retry_mode == RetryMode.SAFE
+    was_taken_for_safe = row.may_have_run and row.retry_mode == RetryMode.SAFE
     if not was_taken_for_safe or not starter.reconciles(row.handler_ref):
         return False
-    return not Inquiry.objects.filter(pk=row.task_id, opened_at__gte=row.fencing_token).exists()
+    return not Inquiry.objects.filter(pk=row.task_id, opened_at__gte=row.restored_at).exists()
 
 
 def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
@@ -125,7 +124,7 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
     if _may_have_committed(row, is_being_lost=is_being_lost):
         return InquiryKind.ATOMIC
     # Any other doubt comes from a restore. It does not concern a task with steps, because that is never atomic.
-    if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:
+    if row.restored_at is None or row.steps >= Steps.RECORDED:
         return None
     # A restore may have erased an atomic attempt that committed, so it matters whether the handler is atomic. If the
     # last known attempt was atomic, it is. If that attempt was not, but ran before the restore, the handler may have
@@ -133,7 +132,7 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
     last = Attempt.objects.filter(task_id=row.task_id, number=row.attempts).first()
     if last is not None and last.is_atomic:
         return InquiryKind.ATOMIC
-    has_run_since_restore = last is not None and may_have_run(last.fencing_token)
+    has_run_since_restore = last is not None and from_datetime(last.started_at) >= row.restored_at
     return None if has_run_since_restore else InquiryKind.RESTORED
 
 

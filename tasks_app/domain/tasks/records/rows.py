@@ -74,6 +74,12 @@ class TaskRow:
     unique_key: str | None = None
     is_debounced: bool | None = None
     follows_id: str | None = None  # the started task with its debounce key that must end before it starts
+    restored_at: int | None = None  # the recovery that has marked it (`rules/restores.py`)
+
+    @property
+    def may_have_run(self) -> bool:
+        """Whether it may have had attempts, steps and children whose record a restore has erased."""
+        return self.restored_at is not None
 
     @property
     def has_exclusive_key(self) -> bool:

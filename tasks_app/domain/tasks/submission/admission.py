@@ -43,7 +43,6 @@ from tasks_app.domain.tenants.credentials import Principal, current_query, princ
 from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.errors import OrbitError
 from tasks_app.rules.debounce import OpenGroup
-from tasks_app.rules.restores import may_have_run
 from tasks_app.rules.submission_request import (
     CONTINUE,
     SubmitRequest,
@@ -178,7 +177,7 @@ def _note_new_task(
     snapshot.debounce_groups.add(new)
     snapshot.unique_keys.add(submission.request, receipt, ends_at_once=False, may_borrow=submission.resumes_sequence)
     # Work that may have run before a restore, and is not safe to repeat, becomes UNKNOWN on arrival (`inserts.py`).
-    is_in_doubt = may_have_run(new.submission.fencing_token) and task.retry.mode != RetryMode.SAFE
+    is_in_doubt = new.submission.fencing_token and task.retry.mode != RetryMode.SAFE
     if is_in_doubt and task.state is TaskState.READY:
         snapshot.unique_keys.note_unknown(task.task_id)
     return new
@@ -249,21 +248,18 @@ def _quota_error(
 
 
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
-    """Returns the submission with a raised fencing token, if the task that submits it may have run before a restore.
+    """Returns the submission with the mark of the task that submits it, if that may have run before a restore.
 
-    A restore from a backup erases the record of recent work. The recovery marks each task that may have run in that
-    time with a *raised* token: the time of the recovery in microseconds. A marked task may have made this submission
-    in the erased time too, so the new task inherits the mark. The mark comes from the request's `restore_token`, or
-    else from the parent's row.
+    The mark comes from the request's `restore_token`, or else from the parent's row (`rules/restores.py`).
     """
     if submission.request.restore_token is not None:
         # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
         token = min(int(submission.request.restore_token), tx.now_us)
         return replace(submission, fencing_token=max(token, submission.fencing_token))
     parent = snapshot.parents.get(submission.request.parent_task_id or "")
-    if parent is None or not may_have_run(parent.fencing_token):
+    if parent is None or parent.restored_at is None:
         return submission
-    return replace(submission, fencing_token=parent.fencing_token)
+    return replace(submission, fencing_token=parent.restored_at)
 
 
 def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:

@@ -48,6 +48,7 @@ _TASK_COLUMNS = (
     "sequence_continues",
     "is_debounced",
     "follows_id",
+    "restored_at",
 )
 
 
@@ -281,6 +282,7 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
         "attempts": 0,
         "losses": 0,
         "fencing_token": submission.fencing_token,
+        "restored_at": submission.fencing_token or None,
         "yields": 0,
         "yieldable": True,
         # ON_REQUEST is stored as NEVER with a flag (`retries.mode_of`).

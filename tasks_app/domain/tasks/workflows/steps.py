@@ -35,7 +35,6 @@ from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS
 from tasks_app.models import Step, Task
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
-from tasks_app.rules.restores import may_have_run
 from tasks_app.states import EventType, Steps, StepState
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
@@ -178,7 +177,7 @@ class TaskSteps:
         """
         step = self.steps.get(item.name)
         is_first_start = item.event is StepEvent.BEGUN and (step is None or step.begun_at is None)
-        return is_first_start and may_have_run(self.row.fencing_token)
+        return is_first_start and self.row.may_have_run
 
     def put(self, name: str, state: StepState, result: str | None) -> _Step:
         """Adds or changes a step. Raises StepRefused at a limit."""

@@ -99,7 +99,8 @@ def test_a_final_failure_of_a_task_with_retries_needs_no_inquiry(worker: Worker)
 
 
 def test_a_restored_task_with_retries_is_asked_about_before_it_starts(tenant: Tenant, worker: Worker):
-    f.set_columns(f.submit(tenant, retry=f.SAFE), fencing_token=f.now())
+    recovered_at = f.now()
+    f.set_columns(f.submit(tenant, retry=f.SAFE), fencing_token=recovered_at, restored_at=recovered_at)
     starter = f.starter(tenant, declarations=worker.respondent.handlers)
     offer = f.claim_one(tenant, starter=starter)
 

@@ -31,7 +31,7 @@ def store(ctx: Context, row: dict[str, Any]) -> int:
     return ctx.attempt + len(row)
 
 
-@app.task(steps=True)
+@app.task(steps=True, step_retry=5, tags="links")
 async def crawl(ctx: Context, url: str) -> bool:
     return ctx.attempt > len(url)
 
@@ -66,6 +66,8 @@ def options() -> None:
     app.task(bind=True)  # mistake
     app.task(queue_name="mail")  # mistake
     app.task(timeout="30")  # mistake
+    send.apply_async(("a",), tags=["mail"], sequence_key="a", sequence_on_failure="continue")
+    send.apply_async(("a",), sequence_on_failure="skip")  # mistake
     send.apply_async(("a",), countdown=60)  # mistake
 
 

@@ -78,7 +78,7 @@ class DeferredRead:
 
 def defer_fields(owner: DeferredFields, names: Sequence[str], load: DeferredRead) -> None:
     """Empty these fields. The first access to one takes its value from `load()`."""
-    object.__setattr__(owner, "_load_deferred", dict.fromkeys(names, load))
+    object.__setattr__(owner, "_load_deferred", getattr(owner, "_load_deferred", {}) | dict.fromkeys(names, load))
     for name in names:
         object.__delattr__(owner, name)
 

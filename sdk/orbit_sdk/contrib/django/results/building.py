@@ -50,6 +50,7 @@ from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import RetryMode, TaskState
+from orbit_sdk.tasks.options import KEY_OPTIONS
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.tag_search import FoundTask
 from orbit_sdk.worker.databases.guard import own_statements
@@ -73,8 +74,10 @@ STATUS = {
     TaskState.EXPIRED: TaskResultStatus.FAILED,
 }
 _HIDDEN_PAYLOAD: dict[str, Any] = {"args": [], "kwargs": {}}  # stands for the payload of a sensitive task
+_STORED_OPTIONS = (*KEY_OPTIONS, "sequence_on_failure")  # An entry and a row have them under the same names.
+_OFFERED_OPTIONS = ("resource_key", "sequence_key")
 # The options of a call that a worker must read separately, because the server's offer lacks them.
-_ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key", "sequence_on_failure")
+_ENQUEUE_OPTIONS = {"queue_name", "run_after", "retry", "key", *_STORED_OPTIONS}.difference(_OFFERED_OPTIONS)
 _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
 
 
@@ -117,12 +120,8 @@ def _result_of_call(
 def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> OrbitTaskResult:
     """Return the RUNNING result of the attempt `ctx`, with the errors of earlier attempts."""
     offered = ctx.task
-    offered_options: dict[str, Any] = {
-        "priority": call.priority,
-        "backend": alias,
-        "resource_key": offered.resource_key,
-        "sequence_key": offered.sequence_key,
-    }
+    offered_options = {name: getattr(offered, name) for name in _OFFERED_OPTIONS}
+    offered_options.update(priority=call.priority, backend=alias)
     if offered.sensitive:
         offered_options["sensitive"] = True
     result_id = call.reference or offered.task_id
@@ -140,7 +139,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
 
     _add_enqueue_values(result, alias, task, offered, call.reference, now)
     if ctx.attempt > 1:
-        _read_earlier_attempts(result, alias, offered)
+        _add_earlier_attempts(result, alias, offered, now)
     return result
 
 
@@ -191,17 +190,33 @@ def _client_of(alias: str) -> OrbitClient:
     return cast(SendsToOrbit, compat.task_backends[alias]).client
 
 
-def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask") -> None:
-    """Copy the first start and the errors of earlier attempts into the result. A failed read is only logged."""
+def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask", now: datetime) -> None:
+    """Give a running task's result the first start and the errors of earlier attempts, on first access.
+
+    Each wait of a workflow ends an attempt, so reading them at every resume would take quadratic time.
+    """
+    defaults = {"started_at": now, "errors": []}
+    read = partial(_read_earlier_attempts, alias, offered, result.id, defaults)
+    if in_memory.orbit is None:
+        defer_fields(result, list(defaults), DeferredRead(read, defaults))
+    else:  # as in `_add_enqueue_values`
+        update_result(result, **read())
+
+
+@own_statements()  # Finding a server may need a query.
+def _read_earlier_attempts(
+    alias: str, offered: "OfferedTask", result_id: str, defaults: dict[str, Any]
+) -> dict[str, Any]:
+    """Return `started_at` and `errors`. A failed read is only logged."""
     try:
         attempts = TaskReader(_client_of(alias)).attempts(offered.task_id)
-        earlier = [attempt for attempt in attempts if attempt.attempt < offered.attempt]
     except OrbitError as error:
-        _log.warning(_INCOMPLETE, result.id, error)
-        return
-    if earlier:
-        update_result(result, started_at=project_time(earlier[0].started_at))
-        update_result(result, errors=errors_of(earlier, offered.attempt_timeout_ms))
+        _log.warning(_INCOMPLETE, result_id, error)
+        return defaults
+    earlier = [attempt for attempt in attempts if attempt.attempt < offered.attempt]
+    if not earlier:
+        return defaults
+    return {"started_at": project_time(earlier[0].started_at), "errors": errors_of(earlier, offered.attempt_timeout_ms)}
 
 
 # -- Stored results
@@ -377,10 +392,7 @@ def _enqueue_values_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
         "queue_name": request["queue"],
         "run_after": run_after and project_time(parse_instant(run_after)),
         "retry": _retry_option(request.get("retry", {})),
-        "resource_key": request.get("resource_key"),
-        "fairness_key": request.get("fairness_key"),
-        "sequence_key": request.get("sequence_key"),
-        "sequence_on_failure": request.get("sequence_on_failure"),
+        **{name: request.get(name) for name in _STORED_OPTIONS},
         "key": None if entry.key.startswith(GENERATED_KEY_PREFIX) else entry.key,
     }
 
@@ -400,10 +412,7 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
         "queue_name": task.queue_name if queue_name == row.queue_id else queue_name,
         "run_after": project_time(row.available_at) if has_run_after else None,
         "retry": _retry_option({**row.retry, "max_attempts": row.max_attempts}),
-        "resource_key": row.resource_key,
-        "fairness_key": row.fairness_key,
-        "sequence_key": row.sequence_key,
-        "sequence_on_failure": row.sequence_on_failure,
+        **{name: getattr(row, name) for name in _STORED_OPTIONS},
     }
 
 

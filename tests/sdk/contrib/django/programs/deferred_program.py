@@ -47,6 +47,12 @@ def loses_its_connection_like_psycopg2(context: Any) -> None:
     raise ValueError("the task's own error")
 
 
+def fails_once(context: Any) -> None:
+    seen.append(context.task_result)
+    if context.attempt == 1:
+        raise ValueError("first")
+
+
 def add_queue_name(record: logging.LogRecord) -> bool:
     record.queue = seen[0].task.queue_name if seen else None
     return True
@@ -60,6 +66,7 @@ class DeferredChecks(unittest.TestCase):
         from orbit_sdk.contrib.django.worker.execution import register_task
 
         orbit, handlers = InMemoryOrbit(queues=["default", "other"]), Handlers()
+        self.orbit, self.handlers = orbit, handlers
         defined = task(function, takes_context=True)
         register_task(handlers, defined, "default")
         seen.clear()
@@ -76,6 +83,22 @@ class DeferredChecks(unittest.TestCase):
             thread.join(WAIT_SECONDS)
         self.assertFalse(thread.is_alive(), "the attempt hangs")
         return seen[0]
+
+    def test_earlier_attempts_are_read_only_if_the_task_asks_for_them(self) -> None:
+        from orbit_sdk.contrib.django import OrbitBackend
+
+        first = self.run_task(fails_once)
+        self.orbit.advance(60)
+        with (
+            mock.patch.object(OrbitBackend, "client", self.orbit),
+            mock.patch.object(self.orbit, "task_attempts", wraps=self.orbit.task_attempts) as reads,
+        ):
+            self.orbit.run_pending(self.handlers)
+            second = seen[1]
+            self.assertEqual((second.status, reads.call_count), ("SUCCESSFUL", 0))
+            self.assertEqual([error.exception_class_path for error in second.errors], ["builtins.ValueError"])
+            self.assertLessEqual(second.started_at, first.started_at)
+            self.assertEqual((second.enqueued_at, reads.call_count), (first.enqueued_at, 1))
 
     def test_a_task_that_lost_its_connection_is_known_to_be_retried(self) -> None:
         self.assertIs(self.run_task(loses_its_connection).metadata.get("will_retry"), True)

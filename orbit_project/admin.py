@@ -2,9 +2,12 @@
 
 from typing import Any
 
+from django.apps import apps
 from django.contrib import admin
+from django.contrib.auth import get_permission_codename
 from django.contrib.auth.admin import GroupAdmin, UserAdmin
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import Group, Permission, User
+from django.db.models import Q
 from django.http import HttpRequest
 from django_otp.plugins.otp_static.models import StaticDevice
 from django_otp.plugins.otp_totp.models import TOTPDevice
@@ -12,9 +15,27 @@ from unfold.admin import ModelAdmin
 from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
 
 from tasks_app.admin.access.tenant_scope import application_ids
+from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.domain.operators.rights import Right
+from tasks_app.models import FairnessKey
 
 admin.site.unregister([StaticDevice, TOTPDevice])  # these would show and edit secrets
 admin.site.unregister([User, Group])
+
+
+def _effective_permissions() -> Q:
+    """Matches the permissions that a page or an action checks.
+
+    Django creates four for every model. Most have no effect, because Orbit's pages are read-only.
+    """
+    codenames = {right.value.partition(".")[2] for right in Right}
+    for model in filter(admin.site.is_registered, apps.get_models()):
+        codenames |= {codename for codename, _name in model._meta.permissions}
+        if model is not FairnessKey:  # Its pages need the permission to view queues.
+            is_read_only = isinstance(admin.site.get_model_admin(model), OrbitModelAdmin)
+            actions = ("view",) if is_read_only else model._meta.default_permissions
+            codenames |= {get_permission_codename(action, model._meta) for action in actions}
+    return Q(codename__in=codenames)
 
 
 class GlobalAdmin(admin.ModelAdmin):
@@ -22,6 +43,17 @@ class GlobalAdmin(admin.ModelAdmin):
 
     `application_ids` returns None for a user who is not restricted.
     """
+
+    permissions_field: str
+
+    def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
+        """Offers the permissions that have an effect, and those that the object has, which saving would else revoke."""
+        form = super().get_form(request, obj, change, **kwargs)
+        picker: Any = form.base_fields.get(self.permissions_field)
+        if picker is not None:
+            granted = getattr(obj, self.permissions_field).all() if obj else Permission.objects.none()
+            picker.queryset = picker.queryset.filter(_effective_permissions() | Q(pk__in=granted))
+        return form
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return application_ids(request) is None and super().has_view_permission(request, obj)
@@ -40,6 +72,7 @@ class GlobalAdmin(admin.ModelAdmin):
 class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
     """Django's pages for users, with the theme's form controls."""
 
+    permissions_field = "user_permissions"
     form = UserChangeForm
     add_form = UserCreationForm
     change_password_form = AdminPasswordChangeForm
@@ -48,3 +81,5 @@ class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
 @admin.register(Group)
 class GlobalGroupAdmin(GlobalAdmin, GroupAdmin, ModelAdmin):
     """Django's pages for groups, with the theme's form controls."""
+
+    permissions_field = "permissions"

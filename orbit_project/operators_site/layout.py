@@ -25,6 +25,11 @@ def _for_accounts(request: HttpRequest) -> bool:
     return not _for_projects(request)
 
 
+def _for_all_tenants(request: HttpRequest) -> bool:
+    """Whether the user is not restricted to some applications. The import is late, as in `_if_used`."""
+    return import_string("tasks_app.admin.access.tenant_scope.application_ids")(request) is None
+
+
 def _if_used(feature: str) -> Callable[[HttpRequest], bool]:
     """Hides an item from the users of a project that does not use the feature."""
     # This function returns the names of the features in use. It is imported late, because the settings import this
@@ -124,7 +129,7 @@ _TENANTS = [
     _page(_("Namespaces"), "folder", "tasks_app.namespace", shown=_if_used("namespaces")),
     _page(_("Credentials"), "key", "tasks_app.credential"),
     _page(_("Webhooks"), "webhook", "tasks_app.webhook", shown=_if_used("webhooks")),
-    _page(_("Users"), "person", "auth.user"),
+    _page(_("Users"), "person", "auth.user", shown=_for_all_tenants),
 ]
 _HISTORY = [
     _page(_("Audit log"), "policy", "tasks_app.auditentry"),

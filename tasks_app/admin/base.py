@@ -33,6 +33,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
+from tasks_app.admin.access.links import may_view
 from tasks_app.admin.access.tenant_scope import application_ids, filter_by_tenant, has_one_namespace
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.display import error_messages
@@ -207,7 +208,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def get_fieldsets(self, request: HttpRequest, obj: models.Model | None = None) -> Any:
         """Groups the fields. If a panel summarizes the object, all of them start collapsed."""
-        fields = self.get_fields(request, obj)
+        # The theme links to each related object and shows its name, which for a credential is the start of its token.
+        relations = [(field.name, field.related_model) for field in self.opts.fields if field.related_model]
+        closed = {name for name, model in relations if not may_view(request, model)}
+        fields = [name for name in self.get_fields(request, obj) if name not in closed]
         if self.panel_template:
             return [(_("All fields"), {"fields": fields, "classes": ["collapse"]})]
         fieldsets: list[Any] = [(None, {"fields": [name for name in fields if name not in self.rare_fields]})]

@@ -34,8 +34,13 @@ class CredentialQueueAdmin(OrbitModelAdmin):
     """Lists the queues to which credentials are limited."""
 
     tenant_path = "credential__namespace_id"
-    list_display = ("credential", "queue")
+    list_display = ("credential_name", "queue")
     list_select_related = ("credential", "queue__namespace__application")
+
+    @admin.display(description=_("Credential"))
+    def credential_name(self, row: models.CredentialQueue) -> str:
+        """Leaves out the start of the token, which needs the permission to view credentials."""
+        return row.credential.name or row.credential_id
 
 
 class HeldFilter(filters.OnlyFilter):

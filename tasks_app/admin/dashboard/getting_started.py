@@ -79,8 +79,9 @@ def _steps_of(operator: Operator) -> list[Step]:
 
     def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
         """Returns the URL of a prefilled form that creates an object, or None if the operator may not use it."""
+        may_use = operator.may(right) and f"tasks_app.view_{model}" in operator.rights
         # An operator who is restricted to some applications gets no link to add an application or a namespace.
-        if not operator.may(right) or (right is Right.CREATE_TENANTS and is_restricted):
+        if not may_use or (right is Right.CREATE_TENANTS and is_restricted):
             return None
         query = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
         return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(query)}"

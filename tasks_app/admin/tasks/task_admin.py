@@ -12,6 +12,7 @@ from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.access.links import may_view
 from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.display import columns
@@ -64,6 +65,12 @@ class _TaskRecordAdmin(OrbitModelAdmin):
     @admin.display(description=_("task"))
     def task_link(self, row: Any) -> str:
         return columns.task_link(row.task_id, getattr(row, "task_handler", None))
+
+    task_text = columns.text_column("task_id", _("task"))
+
+    def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
+        task = "task_link" if may_view(request, Task) else "task_text"
+        return tuple(task if name == "task_link" else name for name in super().get_list_display(request))
 
     def complete(self, rows: list[Any]) -> None:
         """Adds the name of its task's handler to each row of a page."""

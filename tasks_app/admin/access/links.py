@@ -1,0 +1,28 @@
+"""Keeps pages from linking to objects that the user may not view. The settings make its template tag a built-in."""
+
+from typing import Any
+
+from django import template
+from django.apps import apps
+from django.contrib import admin
+from django.db.models import Model
+from django.http import HttpRequest
+from django.urls import reverse
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+
+register = template.Library()
+
+
+def may_view(request: HttpRequest, model: type[Model]) -> bool:
+    """Returns whether the model has pages that the user may open."""
+    return admin.site.is_registered(model) and admin.site.get_model_admin(model).has_view_permission(request)
+
+
+@register.simple_block_tag(takes_context=True)
+def link(context: template.RequestContext, content: SafeString, model: str, pk: Any) -> SafeString:
+    """`{% link "tasks_app.queue" queue.pk %}text{% endlink %}` links the text to the object, if the user may view it."""
+    if not may_view(context.request, apps.get_model(model)):
+        return content
+    address = reverse(f"admin:{model.replace('.', '_')}_change", args=[pk])
+    return format_html('<a class="orbit-link" href="{}">{}</a>', address, content)

@@ -119,7 +119,4 @@ def test_a_number_finds_keys_beyond_the_scanned_rows_at_once(world: World, opera
     for number in range(3):
         submit(world.tenant, key=f"later-{number}")
 
-    page = operator.get(TASKS, {"q": "20270104"}).content.decode()
-
-    (address,) = re.findall('href="([^"]+)">Show only the tasks whose key starts with “20270104”', page)
-    assert found(operator, html.unescape(address)) == [with_key]
+    assert found(operator, "?q=20270104") == [with_key]

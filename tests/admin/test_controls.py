@@ -64,7 +64,7 @@ def add_download(world: World) -> None:
 def check(client: Any, **options: Any) -> Crawl:
     prefixes = list(Credential.objects.values_list("token_prefix", flat=True))
     crawl = Crawl(client, **options)
-    assert crawl.refusals == []
+    assert not crawl.refusals, "\n".join(crawl.refusals)
     if not client.user.has_perm("tasks_app.view_credential"):
         assert [address for address, page in crawl.pages.items() if any(start in page for start in prefixes)] == []
     return crawl

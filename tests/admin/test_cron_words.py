@@ -34,7 +34,12 @@ SAID = {
     "0 */7 * * *": "at 00:00, 07:00, 14:00, 21:00, every day",
     "@daily": "at 00:00, every day",
     "0\t9 * * SAT-SUN": "at 09:00, on Saturday, Sunday",
-    "0 9 * * 5#3": "at 09:00, on 5#3",
+    "0 9 * * 5#3": "at 09:00, on the third Friday of the month",
+    "0 9 * * 5L": "at 09:00, on the last Friday of the month",
+    "0 9 * * mon#2,3": "at 09:00, on Wednesday or on the second Monday of the month",
+    "0 9 LW * *": "at 09:00, on the last weekday (Monday to Friday) of the month",
+    "0 9 1,15,L * *": "at 09:00, on day 1, 15 of the month or on the last day of the month",
+    "0 9 L * 0L": "at 09:00, on the last day of the month or on the last Sunday of the month",
 }
 
 
@@ -46,5 +51,6 @@ def test_a_cron_expression_in_words(expression: str):
 def test_in_chinese():
     with override("zh-hans"):
         assert in_words("0 3 * * *") == "每天 03:00"
+        assert in_words("0 9 * * 1#2") == "每月第二个星期一 09:00"
         assert in_words("*/5 * * * *") == "每 5 分钟"
         assert in_words("0 9 * * 1-5") == "工作日（周一至周五） 09:00"

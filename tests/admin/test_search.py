@@ -19,12 +19,11 @@ from tasks_app.admin.tasks import task_search
 from tasks_app.admin.tasks.task_admin import TaskAdmin
 from tasks_app.ids import id_floor
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
-from tasks_app.models import IdempotencyRecord, Task
-from tasks_app.rules.endings import Report
+from tasks_app.models import AuditEntry, Credential, IdempotencyRecord, Task
 from tasks_app.shared.generated_keys import new_outbox_key
-from tests.admin.world import TASKS, World, text, url
+from tests.admin.world import TASKS, World, send, text, url
 from tests.support.admin.lists import found, ids_of, listed
-from tests.tasks_app.factories import finish, make_tenant, now, run_one, submit
+from tests.tasks_app.factories import cancel, make_tenant, now, submit
 
 DAY_US = 86_400_000_000
 
@@ -84,7 +83,7 @@ def test_a_key_prefix_finds_dead_letters_behind_hundreds_of_other_matches(
     assert matching(viewer, "?q=order-&attention=DEAD") == dead
 
 
-@pytest.mark.parametrize("query", ["?q=order-", "?q=order-&state__exact=READY", "?q=account"])
+@pytest.mark.parametrize("query", ["?q=order-&_by=prefix", "?q=order-&state__exact=READY", "?q=account&_by=exact"])
 def test_a_search_with_many_matches_reaches_each_of_them_once(world: World, viewer, monkeypatch, query: str):
     monkeypatch.setattr(search, "INLINE_MAX", 3)
     monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 7)
@@ -106,9 +105,7 @@ def test_a_scan_for_many_matches_starts_at_the_newest_one(world: World, viewer, 
     later = copies(keyed, ["order-1", "order-2"], first_at_us=now() + 1_000_000)
     copies(plain, [f"refund-{number}" for number in range(9)], first_at_us=now() + DAY_US)
 
-    page = listed(viewer, f"?q={term}")
-
-    assert ids_of(page) == [*reversed(later), keyed.pk] and page.scanned_rows is None
+    assert found(viewer, f"?q={term}") == [*reversed(later), keyed.pk]
 
 
 def test_other_lists_do_not_cut_a_search_either(world: World, viewer, monkeypatch):
@@ -124,8 +121,80 @@ def test_the_page_says_how_it_interpreted_the_search_and_offers_the_alternatives
     exact, longer = (submit(world.tenant, key=key) for key in ("order-1", "order-10"))
     page = listed(viewer, "?q=order-1")
     links = {str(label): (address, is_current) for label, address, is_current in page.search_links}
-    assert ids_of(page) == [exact] and links["ID, key or tag"][1]
-    assert found(viewer, links["Key prefix"][0]) == [longer, exact]
+    assert ids_of(page) == [longer, exact] and links["Everything"][1]
+    assert found(viewer, links["ID, key or tag"][0]) == [exact]
+
+
+@pytest.mark.each_engine
+class TestEverythingThatPagesShow:
+    def test_one_kind_of_match_hides_no_other(self, world: World, operator):
+        failed = world.failed(payload='{"customer": "initech"}')
+        others = [
+            world.ready(key="initech-1"),
+            world.ready(tags=("initech",)),
+            world.ready(handler="initech"),
+            world.ready(unique_key="initech"),
+        ]
+        world.ready()
+        assert set(found(operator, "?q=initech")) == {failed.pk, *(task.pk for task in others)}
+
+    def test_a_short_id_finds_its_task(self, world: World, viewer):
+        wanted, _other = world.ready(), world.ready()
+        for ellipsis in ("", "…", "..."):
+            assert found(viewer, f"?q={ellipsis}{wanted.pk[-8:]}") == [wanted.pk]
+
+    @pytest.mark.parametrize("ensure_ascii", [True, False])
+    def test_an_error_is_found_by_its_values_in_any_case(self, world: World, operator, ensure_ascii: bool):
+        wanted, _other = world.failed(), world.failed()
+        message = 'Überweisung "a/b" 失败 😀 (100%)\nSMTP down at the café ' + "ü" * 600
+        error = {"code": "BANK", "message": message, "details": {"status": 429, "next_step": "call"}}
+        Task.objects.filter(pk=wanted.pk).update(error=json.dumps(error, ensure_ascii=ensure_ascii), error_code="BANK")
+        shown = ["überweisung", "CAFÉ", "smtp DOWN", '"a/b" 失败 😀', "(100%) SMTP", "429", "bank", "BANK: Überw…"]
+        for term in (*shown, message, f"BANK: {message}"):
+            assert found(operator, "?" + urlencode({"q": term})) == [wanted.pk], term
+        for term in ("message", '"message"', "detail", "next_step", "BROKEN: Überweisung", "1%0"):
+            assert found(operator, "?" + urlencode({"q": term})) == [], term
+
+    def test_the_audit_log_finds_what_a_credential_did_and_what_was_done_to_it(self, world: World, viewer):
+        credential_id = world.tenant.credential_id
+        cancel(world.tenant, world.ready().pk)
+        AuditEntry.objects.filter(action="task.cancel").update(actor=credential_id, actor_kind="CREDENTIAL")
+        entries = listed(viewer, f"?q={credential_id}", "auditentry").result_list
+        assert {"credential.issue", "task.cancel"} <= {entry.action for entry in entries}
+
+    def test_the_first_page_has_the_indexed_matches_beyond_its_scan(self, world: World, operator, monkeypatch):
+        monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 2)
+        unscanned, keyed = world.ready(payload='"acme"'), world.ready(key="acme-1")
+        _other, scanned = world.ready(), world.ready(payload='"acme"')
+
+        page = listed(operator, "?q=acme")
+
+        assert ids_of(page) == [scanned.pk, keyed.pk] and page.scanned_rows == 2
+        assert page.early_modes == [("Key prefix", "?_by=prefix&q=acme")]
+        assert found(operator, page.continue_address) == [keyed.pk, unscanned.pk]
+        assert listed(operator, f"?q={unscanned.pk}").scanned_rows is None, "an ID needs no scan"
+
+
+def test_a_chosen_mode_lasts_for_the_next_page_but_not_for_the_next_search(world: World, viewer, monkeypatch):
+    monkeypatch.setattr(TaskAdmin, "list_per_page", 1)
+    world.ready(key="order-1"), world.ready(key="order-2")
+    response = viewer.get(TASKS + "?q=order-&_by=prefix&made=1h")
+    search_form = text(response).partition('id="changelist-search"')[2].partition("</form>")[0]
+    assert re.findall(r'name="(\w+)"', search_form) == ["q", "made"]
+    assert "_by=prefix" in response.context["cl"].next_address
+
+
+def test_a_credential_is_found_by_its_token_which_the_page_does_not_repeat(world: World, administrator):
+    wanted, _other = Credential.objects.get(), world.credential()
+    for term in (world.tenant.token, f"Bearer {world.tenant.token}", str(wanted)):
+        response = administrator.get(url("credential_changelist"), {"q": term}, follow=True)
+        assert ids_of(response.context["cl"]) == [wanted.pk] and world.tenant.token not in text(response)
+
+
+def test_a_search_finds_a_deleted_queue(world: World, administrator):
+    queue = world.unused_queue()
+    send(administrator, "queue.delete", queue)
+    assert found(administrator, f"?q={queue.pk}", "queue") == [queue.pk]
 
 
 def test_a_few_old_tasks_in_one_state_are_on_the_first_page(world: World, viewer, monkeypatch):
@@ -232,16 +301,6 @@ def test_relative_times(seconds: int, words: str):
     at = to_datetime(0) + timedelta(seconds=seconds)
     with translation.override("en"):
         assert f'title="{at:%Y-%m-%d %H:%M:%S} UTC">{words}<' in columns.relative_time(at, now_us=0)
-
-
-@pytest.mark.each_engine
-@pytest.mark.parametrize("term", ["SMTP down", "smtp DOWN", "Échec", "CAFÉ"])
-def test_the_search_in_errors_ignores_case(world: World, operator, term: str):
-    tenant = make_tenant()
-    task_id = submit(tenant)
-    finish(run_one(tenant), Report.FAILED, error_message="Échec: SMTP down at the café")
-
-    assert found(operator, f"?{urlencode({'q': term})}") == [task_id]
 
 
 def test_a_handler_is_found_with_or_without_its_version(world: World, viewer):

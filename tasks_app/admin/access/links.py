@@ -21,7 +21,7 @@ def may_view(request: HttpRequest, model: type[Model]) -> bool:
 
 @register.simple_block_tag(takes_context=True)
 def link(context: template.RequestContext, content: SafeString, model: str, pk: Any) -> SafeString:
-    """`{% link "tasks_app.queue" queue.pk %}text{% endlink %}` links the text to the object, if the user may view it."""
+    """`{% link "tasks_app.queue" queue.pk %}text{% endlink %}` links to the object if the user may view it."""
     if not may_view(context.request, apps.get_model(model)):
         return content
     address = reverse(f"admin:{model.replace('.', '_')}_change", args=[pk])

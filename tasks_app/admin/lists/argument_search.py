@@ -66,11 +66,6 @@ def has_argument(term: str) -> Q:
     return has_text & HAS_SHOWN_PAYLOAD & (matches_call | matches_other)
 
 
-def looks_like_argument(term: str) -> bool:
-    """Whether a search term is a number or has the form `name=value`."""
-    return bool(_NUMBER.fullmatch(term) or _NAMED.fullmatch(term))
-
-
 def value_of_named(term: str) -> str | None:
     """Returns the `22` of `order_id=22`, or None if the term has no name."""
     named = _NAMED.fullmatch(term)

@@ -189,7 +189,7 @@ class HeldFilter(OnlyFilter):
 
 
 class DeletedFilter(admin.SimpleListFilter):
-    """Hides deleted rows, or shows only those."""
+    """Hides deleted rows unless the user searches, or shows only those."""
 
     title = _("Deleted")
     parameter_name = "deleted"
@@ -203,6 +203,8 @@ class DeletedFilter(admin.SimpleListFilter):
         yield from others
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if self.value() != "1" and request.GET.get("q", "").strip():
+            return queryset
         return queryset.filter(deleted_at__isnull=self.value() != "1")
 
 

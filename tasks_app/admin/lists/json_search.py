@@ -19,6 +19,9 @@ from tasks_app.shared.celery_calls import MESSAGE_MARK, SHOWN_MARK
 
 _PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]")
+_ANY_WHITESPACE: Final = r"(?:\s|\\[nrt])+"  # Pages show a line break in a string as a space.
+_NOT_IN_NAME: Final = r'(?![^"\\]*"\s*:)'  # A colon follows the string of a member's name.
+VALUE_CHARACTERS_MAX: Final = 500  # The engines limit the size of a pattern.
 _PHRASES_MAX: Final = 50  # SQLite limits the size of a condition.
 # Matches the tasks whose payload is not hidden. `is_sensitive` is true or NULL. Every Celery message contains the text
 # MESSAGE_MARK, and it also contains SHOWN_MARK if its caller has hidden nothing.
@@ -50,7 +53,7 @@ LongTextField.register_lookup(Lower)
 LongTextField.register_lookup(_Unspaced)
 
 
-def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
+def json_contains(field: str, text: str) -> Q:
     """Matches JSON that contains `text`, with any whitespace around JSON's punctuation.
 
     For example, `"to": "Ann Lee"` matches a document that contains `"to":"AnnLee"` once its whitespace is removed, and
@@ -59,13 +62,13 @@ def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
     # `pieces` are the texts between punctuation marks, and `phrases` are those pieces that have several words.
     pieces = _PUNCTUATION.split(text)
     phrases = sorted({piece.strip() for piece in pieces if _WHITESPACE.search(piece.strip())})
-    as_typed = _in_any_spelling(f"{field}__{lookup}", text)
+    as_typed = _in_any_spelling(f"{field}__contains", text)
     # Without punctuation, the text has no optional whitespace. With too many phrases, the condition would be too large.
     if len(pieces) == 1 or len(phrases) > _PHRASES_MAX:
         return as_typed
-    unspaced = _in_any_spelling(f"{field}__unspaced__{lookup}", _WHITESPACE.sub("", text))
+    unspaced = _in_any_spelling(f"{field}__unspaced__contains", _WHITESPACE.sub("", text))
     # Ignoring all whitespace would let "a b" match "ab", so each phrase must also occur with its own spaces.
-    return as_typed | Q(unspaced, *(_in_any_spelling(f"{field}__{lookup}", phrase) for phrase in phrases))
+    return as_typed | Q(unspaced, *(_in_any_spelling(f"{field}__contains", phrase) for phrase in phrases))
 
 
 def payload_contains(text: str) -> Q:
@@ -80,17 +83,29 @@ def payload_contains(text: str) -> Q:
     return json_contains("payload", text) & (HAS_SHOWN_PAYLOAD | Q(in_headers, is_sensitive=None))
 
 
-def json_contains_in_any_case(field: str, text: str) -> Q:
-    """Matches JSON that contains `text` in upper or lower case.
+def value_contains(field: str, text: str) -> Q:
+    """Matches JSON with a value that contains `text`, in upper or lower case. The names of members do not count.
 
-    `icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation.
+    It needs a regular expression, because LOWER() does not change the letter that an escape stands for, and on SQLite
+    changes only ASCII.
     """
-    # LOWER() does not change the letter that an escape stands for, and on SQLite it changes only ASCII. So text with
-    # other letters is also searched as it was typed.
-    spellings = {text.lower()} if text.isascii() else {text, text.lower()}
-    return Q(
-        *(json_contains(f"{field}__lower", spelling, "icontains") for spelling in sorted(spellings)), _connector=Q.OR
-    )
+    words = text[:VALUE_CHARACTERS_MAX].split()
+    pattern = _ANY_WHITESPACE.join("".join(map(_in_any_case, word)) for word in words)
+    # This cheaper condition spares most rows the pattern.
+    longest_part = max(re.findall("[A-Za-z0-9]*", " ".join(words)), key=len).lower()
+    return Q((f"{field}__lower__contains", longest_part), (f"{field}__regex", pattern + _NOT_IN_NAME))
+
+
+def _in_any_case(character: str) -> str:
+    """Returns a pattern for a character of a JSON string, in either case, and escaped or not."""
+    if character.isascii() and character.isalnum():
+        return f"[{character.lower()}{character.upper()}]"
+    spellings = {r"\\/"} if character == "/" else set()
+    for variant in {character, character.lower(), character.upper()}:
+        spellings.add(re.escape(json.dumps(variant, ensure_ascii=False)[1:-1]))
+        units = re.findall("....", variant.encode("utf-16-be").hex())
+        spellings.add("".join(r"\\u" + "".join(map(_in_any_case, unit)) for unit in units))
+    return f"(?:{'|'.join(sorted(spellings))})"
 
 
 def _in_any_spelling(lookup: str, text: str) -> Q:

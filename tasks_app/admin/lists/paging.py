@@ -98,6 +98,8 @@ class Scan:
     # `search_in_range`. Each window applies it to `unsearched`, which are the filtered rows without the search.
     unsearched: QuerySet[Any] | None = None
     search_in_range: RangeCondition | None = None
+    # The search modes that can find old rows without a scan, each with its own advice and matches.
+    shortcuts: list[tuple["Scan", QuerySet[Any]]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # limits that the page must state
     errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
 
@@ -141,6 +143,8 @@ class KeysetChangeList(ChangeList):
     previous_address: str | None = None
     continue_address: str | None = None
     scanned_rows: int | None = None
+    _chosen_mode: str | None = None
+    early_modes: Sequence[tuple[Any, str]] = ()  # the label and link of each mode with matches beyond the scanned rows
     empty_search_notes: Sequence[str] = ()  # set by the task list: what a search without results has covered
 
     def get_filters_params(self, params: Any = None) -> Any:
@@ -162,7 +166,9 @@ class KeysetChangeList(ChangeList):
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
         """Applies the filters and the search, and collects their advice in `self.scan`."""
         # Filter and search links start at the first page again.
-        for name in (AFTER, BEFORE):
+        # The search form copies these parameters too, and a new term must not inherit the mode of the last one.
+        self._chosen_mode = request.GET.get(SEARCH_MODE)
+        for name in (AFTER, BEFORE, SEARCH_MODE):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
         # The filters and the search fill in this new `Scan` while Django builds the queryset.
@@ -173,6 +179,10 @@ class KeysetChangeList(ChangeList):
             self.scan.is_indexed = True
             return rows.none()
         return rows
+
+    def get_query_string(self, new_params: Any = None, remove: Any = None) -> str:
+        """Keeps the chosen search mode in links."""
+        return str(super().get_query_string({SEARCH_MODE: self._chosen_mode, **(new_params or {})}, remove))
 
     def apply_select_related(self, qs: QuerySet[Any]) -> QuerySet[Any]:
         """Loads related rows separately. With a join, the optimizer may start at their table and sort the large one."""
@@ -191,10 +201,9 @@ class KeysetChangeList(ChangeList):
     @property
     def search_links(self) -> list[tuple[Any, str, bool]]:
         """The label and query string of each search mode, and whether it is in use. Empty if there is no choice."""
-        modes = self.scan.search_modes if len(self.scan.search_modes) > 1 else {}
         return [
             (label, self.get_query_string({SEARCH_MODE: name}), name == self.scan.search_mode)
-            for name, label in modes.items()
+            for name, label in self.scan.search_modes.items()
         ]
 
     @property
@@ -245,6 +254,8 @@ class KeysetChangeList(ChangeList):
         now_us = database_now_us()
         is_incomplete = page.scanned_rows is not None
         self.searched_until = _creation_time(page.resume_at, now_us) if is_incomplete else None
+        if is_incomplete and cursor is None:
+            rows += self._read_ahead(request, page.resume_at, self.list_per_page - len(rows))
         for row in rows:
             keep_last_day_in_utc(row)  # Converting a time in the year 9999 to local time could overflow.
             row.shows_namespace = not has_one_namespace(request)
@@ -266,7 +277,7 @@ class KeysetChangeList(ChangeList):
         # A list without candidates needs one try, and `_window` ignores its count of 0.
         candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
         for candidate_count in candidate_counts:
-            matches, boundary = self._window(request, cursor, candidate_count, ascending=ascending)
+            matches, boundary = self._window(request, self.scan, self.queryset, cursor, candidate_count, ascending)
             # `page_rows` chooses the columns to load. The extra row reveals whether another page follows.
             rows = list(self.model_admin.page_rows(request, matches)[: size + 1])
             if len(rows) > size:
@@ -274,6 +285,23 @@ class KeysetChangeList(ChangeList):
             if boundary is None:
                 return _Page(rows, resume_at=None)
         return _Page(rows, resume_at=boundary, scanned_rows=candidate_count or SCANNED_ROWS_MAX)
+
+    def _read_ahead(self, request: HttpRequest, boundary: Any, room: int) -> list[Any]:
+        """Returns the next rows beyond the first page's scan that the search's shortcuts find.
+
+        Otherwise the task with a given key could be many empty pages away. Later pages repeat these rows.
+        """
+        key, ascending = self.model_admin.keyset, self.is_oldest_first
+        keys, self.early_modes = set(), []
+        for scan, rows in self.scan.shortcuts:
+            matches, _boundary = self._window(request, scan, rows, boundary, self.list_per_page, ascending)
+            if found := list(matches.values_list(key, flat=True)[: self.list_per_page]):
+                keys.update(found)
+                address = self.get_query_string({SEARCH_MODE: scan.search_mode})
+                self.early_modes.append((self.scan.search_modes[scan.search_mode or ""], address))
+        nearest = self.root_queryset.filter(**{f"{key}__in": sorted(keys, reverse=not ascending)[:room]})
+        in_order = self.apply_select_related(nearest).order_by(*self.get_ordering(request, nearest))
+        return list(self.model_admin.page_rows(request, in_order))
 
     def _set_page_links(self, rows: list[Any], cursor: Any, resume_at: Any, *, backwards: bool) -> None:
         """Sets the links to other pages. `rows` are in the order in which they are shown."""
@@ -295,7 +323,7 @@ class KeysetChangeList(ChangeList):
         """Yields `columns` and the key of every matching row, oldest first. Each query reads a bounded range."""
         key, size, cursor = self.model_admin.keyset, size or BATCH_ROWS, None
         while True:
-            matches, boundary = self._window(request, cursor, CANDIDATES_MAX, ascending=True)
+            matches, boundary = self._window(request, self.scan, self.queryset, cursor, CANDIDATES_MAX, ascending=True)
             # The prefetches of related rows are cleared, and the key is selected once even if `columns` names it.
             matches = matches.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
             unread = matches
@@ -311,9 +339,9 @@ class KeysetChangeList(ChangeList):
             cursor = boundary
 
     def _window(
-        self, request: HttpRequest, cursor: Any, candidate_count: int, *, ascending: bool
+        self, request: HttpRequest, scan: Scan, rows: QuerySet[Any], cursor: Any, candidate_count: int, ascending: bool
     ) -> tuple[QuerySet[Any], Any]:
-        """Returns the matches in the window after the cursor, and its boundary, which is None if no rows lie beyond.
+        """Returns the `rows` in the window after the cursor, and its boundary, which is None if no rows lie beyond.
 
         The `Scan` decides where the window ends:
 
@@ -323,11 +351,11 @@ class KeysetChangeList(ChangeList):
         - If a filter has narrowed the list to a part of an index: after `SCANNED_ROWS_MAX` rows of that part.
         - Otherwise an index finds exactly the matches, and the window has no end.
         """
-        key, scan = self.model_admin.keyset, self.scan
+        key = self.model_admin.keyset
         order = key if ascending else f"-{key}"
         if scan.candidates is not None:
             keys = scan.candidates.after(cursor, ascending, candidate_count)
-            matching_candidates = using_index(self.queryset.filter(**{f"{key}__in": keys}).order_by(order), PRIMARY)
+            matching_candidates = using_index(rows.filter(**{f"{key}__in": keys}).order_by(order), PRIMARY)
             may_have_more = len(keys) == candidate_count
             return matching_candidates, keys[-1] if may_have_more else None
         past_cursor, up_to_boundary = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
@@ -343,11 +371,10 @@ class KeysetChangeList(ChangeList):
             index = scan.narrowed.index
         if boundary is not None:
             window &= Q((up_to_boundary, boundary))
-        matches = self.queryset
         if scan.search_in_range and scan.unsearched is not None:
             lowest, highest = (cursor, boundary) if ascending else (boundary, cursor)
-            matches = scan.unsearched.filter(scan.search_in_range(lowest, highest))
-        return using_index(matches.filter(scope, window).order_by(order), index), boundary
+            rows = scan.unsearched.filter(scan.search_in_range(lowest, highest))
+        return using_index(rows.filter(scope, window).order_by(order), index), boundary
 
     def _cursor(self, request: HttpRequest, name: str) -> Any | None:
         """Returns the key in the URL parameter `name`, if any. Raises IncorrectLookupParameters if it is invalid."""

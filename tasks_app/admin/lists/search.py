@@ -2,10 +2,12 @@
 
 If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise the list scans
 for the original condition, and says how far it got (see `paging.py`).
+
+A term can mean several things, which are its *modes*. A search covers all modes, unless the URL names one.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from django.contrib.admin.utils import get_fields_from_path
@@ -13,10 +15,12 @@ from django.core.exceptions import ValidationError
 from django.db.models import Count, Max, Min, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.text import capfirst
+from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.lists.paging import SEARCH_MODE, Candidates, RangeCondition, scan_of
+from tasks_app.admin.lists.paging import SEARCH_MODE, Candidates, RangeCondition, Scan, scan_of
 from tasks_app.fields import AsciiField, as_ascii
 
+ALL_MODES: Final = "all"
 INLINE_MAX: Final = 5_000
 SPAN_ROWS_MAX: Final = 50_000  # the most rows that `span_of` reads
 
@@ -30,6 +34,12 @@ class Match:
     in_range: RangeCondition | None = None
     key_range: Q = field(default_factory=Q)  # no match is outside this range of primary keys
     candidates: Candidates | None = None  # supplies the keys of possible matches, page by page
+    is_final: bool = False  # the term can mean nothing else, so other modes are left out
+
+    @property
+    def has_shortcut(self) -> bool:
+        """Whether a list can reach the oldest matches without scanning all newer rows."""
+        return self.is_indexed or self.candidates is not None or bool(self.key_range)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +47,14 @@ class SearchMode:
     """One way to interpret a search term. `find(request, filtered_rows, term)` returns None if nothing matches."""
 
     name: str
-    label: Any
+    label: Any  # None for a mode that the page does not offer by itself
     find: Callable[[HttpRequest, QuerySet[Any], str], Match | None]
 
 
 class SearchMixin:
     """Replaces Django's search in `OrbitModelAdmin`.
 
-    It uses the first search mode that finds something. The page names that mode and links to the others.
+    The page links to each search mode.
     """
 
     model: Any
@@ -56,33 +66,37 @@ class SearchMixin:
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Filters by the first mode that returns a `Match`, or by the mode that the URL names.
+        """Filters by the mode that the URL names, or else by all modes.
 
         The request's `Scan` collects advice from the filters and the search on how to read the list's rows cheaply.
-        This method copies the match's advice into it. The second result is Django's "may have duplicates".
+        The second result is Django's "may have duplicates".
         """
         term = search_term.strip()
         if not term:
             return queryset, False
         scan, modes = scan_of(request), self.search_modes(request)
+        if len(modes) > 1:
+            scan.search_modes = {ALL_MODES: _("Everything")} | {mode.name: mode.label for mode in modes if mode.label}
         requested = [mode for mode in modes if mode.name == request.GET.get(SEARCH_MODE)]
-        scan.search_modes = {mode.name: mode.label for mode in modes}
+        scan.search_mode = requested[0].name if requested else ALL_MODES
+        matches: dict[str, Match] = {}
         for mode in requested or modes:
-            scan.search_mode = mode.name
             if match := mode.find(request, queryset, term):
-                if match.is_indexed:
-                    # The match lists its primary keys. That beats the index range or candidates that a filter has set.
-                    scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
-                scan.candidates = scan.candidates or match.candidates
-                scan.key_range &= match.key_range
-                # If the match has `in_range`, the list applies that to `unsearched`, instead of `match.condition`.
-                scan.unsearched, scan.search_in_range = queryset.filter(match.key_range), match.in_range
-                return queryset.filter(match.condition, match.key_range), False
-        scan.is_indexed = True  # No mode found anything, so the list has nothing to scan.
-        return queryset.none(), False
+                if match.is_final:
+                    scan.search_mode, matches = mode.name, {mode.name: match}
+                    break
+                matches[mode.name] = match
+        if not matches:
+            scan.is_indexed = True  # The list has nothing to scan.
+            return queryset.none(), False
+        for name, match in matches.items():
+            if len(matches) > 1 and match.has_shortcut:
+                alone = replace(scan, search_mode=name, shortcuts=[])
+                scan.shortcuts.append((alone, _advise(alone, match, queryset)))
+        return _advise(scan, _any_of(list(matches.values())), queryset), False
 
     def search_modes(self, request: HttpRequest) -> Sequence[SearchMode]:
-        """Returns the modes in the order in which they are tried: the indexed fields, and then the others."""
+        """Returns a mode for the indexed fields, and one for the others."""
         label = self.indexed_search_label or self._field_names(self._indexed_fields())
         modes = [SearchMode("indexed", label, self._find_indexed)]
         if self.unindexed_search:
@@ -120,6 +134,34 @@ class SearchMixin:
             lookup = f"{path}__startswith" if kind == "^" else path
             conditions.append(actor_named(value) if lookup == "actor" else Q((lookup, value)))
         return conditions
+
+
+def _any_of(matches: Sequence[Match]) -> Match:
+    """Combines the matches of several modes."""
+    if len(matches) == 1:
+        return matches[0]
+
+    def in_range(lowest: Any, highest: Any) -> Q:
+        parts = (match.in_range(lowest, highest) if match.in_range else match.condition for match in matches)
+        return Q(*parts, _connector=Q.OR)
+
+    return Match(
+        Q(*(match.condition for match in matches), _connector=Q.OR),
+        is_indexed=all(match.is_indexed for match in matches),
+        in_range=in_range if any(match.in_range for match in matches) else None,
+    )
+
+
+def _advise(scan: Scan, match: Match, rows: QuerySet[Any]) -> QuerySet[Any]:
+    """Copies the match's advice into the scan, and returns its rows."""
+    if match.is_indexed:
+        # The match lists its primary keys. That beats the index range or candidates that a filter has set.
+        scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
+    scan.candidates = scan.candidates or match.candidates
+    scan.key_range &= match.key_range
+    # If the match has `in_range`, the list applies that to `unsearched`, instead of `match.condition`.
+    scan.unsearched, scan.search_in_range = rows.filter(match.key_range), match.in_range
+    return rows.filter(match.condition, match.key_range)
 
 
 def actor_named(name: str) -> Q:

@@ -4,7 +4,9 @@ Common patterns get a natural phrase. Any other expression is described field by
 because it supports only English.
 """
 
+import re
 from collections.abc import Sequence
+from functools import reduce
 from typing import Final
 
 from django.utils.dates import MONTHS, WEEKDAYS
@@ -14,6 +16,7 @@ from django.utils.translation import ngettext
 from tasks_app.shared.cron import standard_form
 
 _DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))  # cron's week begins on Sunday
+_NTH_WEEKDAY: Final = re.compile(r"(\w+)(?:L|#0*([1-5]))")
 HOURS_MAX: Final = 9  # A range with more hours is not expanded.
 _DAY_NAMES: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
@@ -38,19 +41,42 @@ def in_words(expression: str) -> str:
 
 def _days(day: str, weekday: str) -> list[str]:
     """Returns the phrases for the fields of the day of the month and the day of the week."""
-    is_working_week = weekday in ("1-5", "MON-FRI")
-    weekdays = _("weekdays (Monday to Friday)") if is_working_week else _named(weekday, _DAY_NAMES, _DAYS)
+    by_day = _either(_days_of_month(day)) if day != "*" else ""
+    by_weekday = _either(_days_of_week(weekday)) if weekday != "*" else ""
     if not (day.startswith("*") or weekday.startswith("*")):
-        # If both fields are restricted, cron runs when either one matches.
-        return [_("on day %(days)s of the month or on %(weekdays)s") % {"days": _joined(day), "weekdays": weekdays}]
-    phrases: list[str] = []
-    if day == "L":
-        phrases.append(_("on the last day of the month"))
-    elif day != "*":
-        phrases.append(_("on day %(days)s of the month") % {"days": _joined(day)})
-    if weekday != "*":
-        phrases.append(_("on %(weekdays)s") % {"weekdays": weekdays})
+        return [_either([by_day, by_weekday])]  # If both fields are restricted, cron runs when either one matches.
+    return [phrase for phrase in (by_day, by_weekday) if phrase]
+
+
+def _days_of_month(field: str) -> list[str]:
+    special = {"L": _("on the last day of the month"), "LW": _("on the last weekday (Monday to Friday) of the month")}
+    terms = field.split(",")
+    plain = _(", ").join(term for term in terms if term not in special)
+    phrases = [_("on day %(days)s of the month") % {"days": plain}] if plain else []
+    return phrases + [special[term] for term in terms if term in special]
+
+
+def _days_of_week(field: str) -> list[str]:
+    """Describes plain weekdays together, and each term such as `5L` (the last Friday) or `1#2` by itself."""
+    terms = field.split(",")
+    plain = ",".join(term for term in terms if not _NTH_WEEKDAY.fullmatch(term))
+    weekdays = _("weekdays (Monday to Friday)") if plain in ("1-5", "MON-FRI") else _named(plain, _DAY_NAMES, _DAYS)
+    phrases = [_("on %(weekdays)s") % {"weekdays": weekdays}] if plain else []
+    nth_phrases = (
+        _("on the last %(weekday)s of the month"),
+        _("on the first %(weekday)s of the month"),
+        _("on the second %(weekday)s of the month"),
+        _("on the third %(weekday)s of the month"),
+        _("on the fourth %(weekday)s of the month"),
+        _("on the fifth %(weekday)s of the month"),
+    )
+    for nth in filter(None, map(_NTH_WEEKDAY.fullmatch, terms)):
+        phrases.append(nth_phrases[int(nth[2] or 0)] % {"weekday": _named(nth[1], _DAY_NAMES, _DAYS)})
     return phrases
+
+
+def _either(phrases: Sequence[str]) -> str:
+    return reduce(lambda first, second: _("%(first)s or %(second)s") % {"first": first, "second": second}, phrases)
 
 
 def _time(minute: str, hour: str) -> str:

@@ -1,8 +1,7 @@
 """Searches tasks by ID, key, tag, handler, argument, payload or error.
 
-There is one search box, so a term is tried in several *modes*, in the order of `search_modes`. Each `_by_…` function is
-one mode. It gets the filtered rows and the term, and returns a `Match`, or None to let the next mode try. An operator
-can also choose a mode in the URL.
+There is one search box, so a term is tried in all *modes*, unless the operator chooses one. Each `_by_…` function is
+one mode. It gets the filtered rows and the term, and returns a `Match`, or None if it finds nothing.
 
 A `Match` has the condition for the matching tasks. The table can be very large, so the list *scans*: each page checks
 that condition on a limited number of tasks, in the order of their IDs. A scan could need many pages to reach an old
@@ -11,6 +10,7 @@ finds many, its `Match` says how to shorten the scan, for example with a range o
 """
 
 import re
+from dataclasses import replace
 from typing import Final
 
 from django.db.models import Q, QuerySet
@@ -22,9 +22,9 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.access.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.lists import argument_search, filters
-from tasks_app.admin.lists.json_search import json_contains, json_contains_in_any_case, payload_contains
+from tasks_app.admin.lists.json_search import json_contains, payload_contains, value_contains
 from tasks_app.admin.lists.paging import AFTER, BEFORE, SEARCH_MODE, KeysetChangeList, scan_of
-from tasks_app.admin.lists.search import Match, SearchMode, few_values, match_any, span_of
+from tasks_app.admin.lists.search import ALL_MODES, Match, SearchMode, few_values, match_any, span_of
 from tasks_app.admin.tasks.sequences import SEQUENCE_MODE, places
 from tasks_app.admin.tasks.task_filters import (
     CreatedBeforeFilter,
@@ -40,33 +40,36 @@ from tasks_app.ids import is_id
 from tasks_app.models import Attempt, IdempotencyRecord, JoinedCall, ResourceKey, Task
 from tasks_app.models.records import Operation
 
-ERROR_MODE: Final = "error"
-JSON_MODE: Final = "json"
+_ERROR_MODE: Final = "error"
+_JSON_MODE: Final = "json"
 _ARGUMENT_MODE: Final = "argument"
-_PREFIX_MODE: Final = "prefix"
-_TEXT_MODE: Final = "text"
-CONTENT_MODES: Final = (ERROR_MODE, JSON_MODE, _ARGUMENT_MODE, _TEXT_MODE)  # their terms quote payloads or errors
+_EXACT_MODE: Final = "exact"
+CONTENT_MODES: Final = (ALL_MODES, _ERROR_MODE, _JSON_MODE, _ARGUMENT_MODE)  # their terms can quote payloads or errors
 _TIME_FILTERS: Final = (filters.CreatedFilter, CreatedFromFilter, CreatedBeforeFilter)
 _JSON_MEMBER: Final = re.compile(r'[\s{\[]*"[^"]*"\s*:')
+_SHORT_ID: Final = re.compile(r"(?:…|\.\.\.)?([0-9a-f]{8,31})")  # Pages show the end of an ID after an ellipsis.
 CANDIDATES_MAX: Final = 500  # up to this many filtered tasks, looking up their keys is faster than a scan
 _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
 
 def search_modes(request: HttpRequest) -> list[SearchMode]:
-    """Returns the search modes that the operator may use, in the order in which they are tried."""
-    may_read = _may_read_contents(request)
-    modes = [SearchMode("exact", _("ID, key or tag"), _by_id_or_key), SearchMode("handler", _("Handler"), _by_handler)]
-    if may_read:
-        modes.append(SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument))
-    modes.append(SearchMode(_PREFIX_MODE, _("Key prefix"), _by_key_prefix))
-    modes.append(SearchMode(SEQUENCE_MODE, _("Sequence"), _by_sequence))
-    if may_read:
-        modes.append(SearchMode(JSON_MODE, "JSON", _by_json))
-        modes.append(SearchMode(_TEXT_MODE, _("Argument, key or error"), _by_argument_key_or_error))
-    else:
-        modes.append(SearchMode("sequence-or-code", _("Sequence or error code"), _by_sequence_or_error))
-    modes.append(SearchMode(ERROR_MODE, _("Error") if may_read else _("Error code"), _by_error))
-    return modes
+    """Returns the search modes that the operator may use."""
+    modes = [
+        SearchMode(_EXACT_MODE, _("ID, key or tag"), _by_id_or_key),
+        SearchMode("handler", _("Handler"), _by_handler),
+        SearchMode("prefix", _("Key prefix"), _by_key_prefix),
+        SearchMode(SEQUENCE_MODE, _("Sequence"), _by_sequence),
+        SearchMode("short-id", None, _by_short_id),
+        SearchMode("unique", None, _by_unique_key),
+    ]
+    if not _may_read_contents(request):
+        return [*modes, SearchMode(_ERROR_MODE, _("Error code"), _by_error)]
+    return [
+        *modes,
+        SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument),
+        SearchMode(_JSON_MODE, "JSON", _by_json),
+        SearchMode(_ERROR_MODE, _("Error"), _by_error),
+    ]
 
 
 def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[str]:
@@ -80,16 +83,12 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
             notes.append(gettext("The search covered only the period that the filters above show."))
         else:
             notes.append(gettext("The search covered the whole period for which tasks are retained."))
-    if scan.search_mode in (_ARGUMENT_MODE, _TEXT_MODE):
+    if scan.search_mode in (_ARGUMENT_MODE, ALL_MODES) and _may_read_contents(request):
         limit = gettext("It looked for a whole argument in the first %(count)s characters of each payload.")
         notes.append(limit % {"count": f"{argument_search.PAYLOAD_CHARACTERS_MAX:,}"})
         if value := argument_search.value_of_named(listing.query.strip()):  # The term has the form `name=value`.
             offer = gettext("Search for “%(value)s” to include positional arguments.") % {"value": value}
             notes.insert(0, _search_link(listing, offer, value, _ARGUMENT_MODE))
-    term = listing.query.strip()
-    if scan.search_mode == _TEXT_MODE and listing.scanned_rows and _records_with_prefix(request, term).exists():
-        offer = gettext("Show only the tasks whose key starts with “%(value)s”.") % {"value": term}
-        notes.insert(0, _search_link(listing, offer, term, _PREFIX_MODE))
     return [*notes, gettext("To find all tasks of one order or user, give them a tag such as “order:22”.")]
 
 
@@ -115,12 +114,17 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     in_sequence = places(namespaces, term)
     if in_sequence.exists():
         conditions.append(Q(pk__in=in_sequence.values("task_id")))
-        scan_of(request).notes.append(gettext("To include the ended tasks of this sequence, search by “Sequence”."))
+        if request.GET.get(SEARCH_MODE) == _EXACT_MODE:
+            scan_of(request).notes.append(gettext("To include the ended tasks of this sequence, search by “Sequence”."))
+    visible = filter_by_tenant(request, Task.objects.all(), "namespace_id")
+    by_id = None
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
         # A call that joined an existing task through a unique key has its own reference, which leads to that task.
         joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
-        conditions += [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
+        of_id = [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
+        if by_id := match_any(visible, of_id):
+            conditions.append(by_id.condition)
     of_fairness_key = tasks_with_fairness_key(request, term)
     # `few_values` returns None if there are too many rows, and an empty list if there are none.
     fairness_key_ids = few_values(of_fairness_key, "pk")
@@ -128,12 +132,13 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     conditions += [Q(pk__in=task_ids) for task_ids in (fairness_key_ids, tagged_ids) if task_ids]
 
     # `match_any` looks up each condition in its index, and returns None if none finds a task.
-    match = match_any(filter_by_tenant(request, Task.objects.all(), "namespace_id"), conditions)
+    match = match_any(visible, conditions)
     if fairness_key_ids is None:
         match = _with_large_fairness_key(term, of_fairness_key, match)
     if tagged_ids is None:
         match = _with_large_tag(TaggedTasks(request, term), match)
-    return match
+    # Whoever enters an ID wants that task at once, and not a scan for its text.
+    return replace(match, is_final=True) if match and by_id else match
 
 
 def _with_large_fairness_key(key: str, tasks: QuerySet[Task], others: Match | None) -> Match:
@@ -165,61 +170,29 @@ def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match 
 
 
 def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches a whole argument if the operator chose this mode. Otherwise `_by_argument_key_or_error` covers it."""
+    if len(term) <= argument_search.TERM_CHARACTERS_MAX:
+        return Match(argument_search.has_argument(term))
     if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE:
         return None
-    if len(term) > argument_search.TERM_CHARACTERS_MAX:
-        message = gettext("To search by argument, enter at most %(count)s characters.")
-        return Match(filters.reject(request, message % {"count": argument_search.TERM_CHARACTERS_MAX}))
-    return Match(argument_search.has_argument(term))
+    message = gettext("To search by argument, enter at most %(count)s characters.")
+    return Match(filters.reject(request, message % {"count": argument_search.TERM_CHARACTERS_MAX}))
 
 
-def _by_sequence(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches all tasks of a sequence if the operator chose this mode. Otherwise a later mode's scan covers them.
-
-    Unlike `_by_id_or_key`, this also finds the tasks that have left the sequence. No index has those, so it scans.
-    """
-    return Match(Q(sequence_key=term)) if request.GET.get(SEARCH_MODE) == SEQUENCE_MODE else None
+def _by_sequence(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
+    """Unlike `_by_id_or_key`, this also finds the tasks that have left the sequence, which no index has."""
+    return Match(Q(sequence_key=term))
 
 
-def _by_sequence_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
-    return Match(Q(sequence_key=term) | _by_error(request, rows, term).condition)
+def _by_unique_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
+    return Match(Q(unique_key=term))
 
 
-def _by_argument_key_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches an argument, a key's prefix, a sequence key or an error in one scan, because `429` can be any of them."""
-    if len(term) > argument_search.TERM_CHARACTERS_MAX:
-        return None
-    in_content = argument_search.has_argument(term) | _by_sequence_or_error(request, rows, term).condition
-    by_key = _match_key_prefix(request, rows, term)
-    if by_key is None:
-        return Match(in_content)
-    # A prefix with many keys has `in_range`, a cheaper form of its condition for one page's range of IDs. The combined
-    # match must then have one too.
-    keys_in_range = by_key.in_range
-    if keys_in_range is None:
-        return Match(in_content | by_key.condition)
-
-    def in_range(lowest: str | None, highest: str | None) -> Q:
-        return in_content | keys_in_range(lowest, highest)
-
-    return Match(in_range(None, None), in_range=in_range)  # Without bounds, `in_range` gives the whole condition.
+def _by_short_id(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    short_id = _SHORT_ID.fullmatch(term)
+    return Match(Q(task_id__endswith=short_id[1])) if short_id else None
 
 
 def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches the start of an idempotency key, unless the term could also be an argument.
-
-    The first mode with a match ends the search. So if this mode took `429` for the start of a key, the operator would
-    miss the tasks with that argument or error. Such a term is left to `_by_argument_key_or_error`.
-    """
-    is_chosen = request.GET.get(SEARCH_MODE) == _PREFIX_MODE
-    may_be_argument = argument_search.looks_like_argument(term) and len(term) <= argument_search.TERM_CHARACTERS_MAX
-    if may_be_argument and _may_read_contents(request) and not is_chosen:
-        return None
-    return _match_key_prefix(request, rows, term)
-
-
-def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     """Matches the tasks whose idempotency key starts with the term.
 
     The key is not in the task's row, but in its idempotency record. There are three ways to join the two:
@@ -263,16 +236,21 @@ def _around(lowest: str | None, highest: str | None) -> Q:
 
 def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     """Matches text in a payload, result or error, if this mode was chosen or the term starts like `"name":`."""
-    if request.GET.get(SEARCH_MODE) != JSON_MODE and not _JSON_MEMBER.match(term):
+    if request.GET.get(SEARCH_MODE) != _JSON_MODE and not _JSON_MEMBER.match(term):
         return None
     contains = payload_contains(term) | json_contains("result", term) | json_contains("error", term)
-    return Match(contains & payload_search_range(request))
+    return Match(contains & payload_search_range(request), is_final=True)
 
 
 def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
+    """Matches an error's code or text, or both in the form in which pages show them: `CODE: the start of a mess…`."""
     condition = Q(error_code=term)
     if _may_read_contents(request):
-        condition |= json_contains_in_any_case("error", term)
+        text = term.removesuffix("…") or term
+        condition |= value_contains("error", text)
+        code, _separator, message = text.partition(": ")
+        if message:
+            condition |= Q(error_code=code) & value_contains("error", message)
     return Match(condition)
 
 

@@ -7,13 +7,17 @@ is refused if that text changed while the form was open. A credential's own `act
 A *derived* credential has a token that a Django project computes from its SECRET_KEY, so it cannot be rotated here.
 """
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from django import forms
 from django.contrib import admin
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect
 from django.utils.html import format_html
+from django.utils.http import urlencode
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
@@ -30,13 +34,23 @@ from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tenants import project_credentials
 from tasks_app.domain.tenants.applications import queues_by_name
-from tasks_app.domain.tenants.credentials import Expiry, IssuedCredential, file_members, is_derived, scope_of
+from tasks_app.domain.tenants.credentials import (
+    TOKEN_MARK,
+    TOKEN_PREFIX_LENGTH,
+    Expiry,
+    IssuedCredential,
+    file_members,
+    is_derived,
+    scope_of,
+)
 from tasks_app.ids import new_id
 from tasks_app.instants import from_datetime, process_now_us
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
 from tasks_app.models import Credential, Namespace, Queue
 
 DAY_SECONDS = 24 * 3600
+# The part of a token that is stored, and then either the rest of it or the ellipsis with which pages show it.
+_TOKEN: Final = re.compile(rf"({TOKEN_MARK}[\w-]{{{TOKEN_PREFIX_LENGTH - len(TOKEN_MARK)}}})(…|[\w-]{{32,}})")
 
 # Functions from other apps that list the workers or storage nodes connected with a credential.
 _connection_lookups: list[Callable[[str], list[str]]] = []
@@ -236,6 +250,12 @@ class CredentialAdmin(CreatingAdmin):
 
     last_used = columns.time_column("last_used_at", _("Last used"))
     expires = columns.time_column("expires_at", _("Expires"))
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        """Redirects a search for a token to one for its start, which also keeps the secret off the page."""
+        if token := _TOKEN.search(request.GET.get("q", "")):
+            return redirect(f"{self.address('changelist')}?{urlencode({'q': token[1]})}")
+        return super().changelist_view(request, extra_context)
 
     @admin.display(description=_("Credential"))
     def label(self, credential: Credential) -> str:

@@ -3,7 +3,7 @@
 import re
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from html.parser import HTMLParser
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urljoin, urlsplit
@@ -46,6 +46,7 @@ class _Controls(HTMLParser):
         self._address, self._select = address, ""
         self._form: Control | None = None
         self._list_actions: list[str] = []
+        self._has_button = False
         self.found: list[Control] = []
         self.feed(html)
 
@@ -56,6 +57,7 @@ class _Controls(HTMLParser):
         elif tag == "form":
             self._form = Control(self._absolute(given.get("action", "")), self._address, given.get("method", "get"))
         elif self._form is not None:
+            self._has_button |= given.get("type", "submit" if tag == "button" else "") == "submit"
             self._read_field(tag, given, self._form.values)
 
     def _read_field(self, tag: str, given: dict[str, str], values: list[tuple[str, str]]) -> None:
@@ -77,8 +79,9 @@ class _Controls(HTMLParser):
     def handle_endtag(self, tag: str) -> None:
         if tag == "form" and self._form is not None:
             form, choices = self._form, [[("action", name)] for name in self._list_actions] or [[]]
-            self.found += [Control(form.address, form.shown_on, form.method, form.values + one) for one in choices]
-            self._form, self._list_actions = None, []
+            if self._has_button:  # Django wraps even a read-only page in a form.
+                self.found += [replace(form, values=form.values + choice) for choice in choices]
+            self._form, self._list_actions, self._has_button = None, [], False
 
     def _absolute(self, address: str) -> str:
         return urljoin(self._address, address).partition("#")[0]

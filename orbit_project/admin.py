@@ -48,7 +48,7 @@ class GlobalAdmin(admin.ModelAdmin):
 
     def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
         """Offers the permissions that have an effect, and those that the object has, which saving would else revoke."""
-        form = super().get_form(request, obj, change, **kwargs)
+        form = super().get_form(request, obj, change=change, **kwargs)
         picker: Any = form.base_fields.get(self.permissions_field)
         if picker is not None:
             granted = getattr(obj, self.permissions_field).all() if obj else Permission.objects.none()

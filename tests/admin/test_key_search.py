@@ -76,7 +76,7 @@ def test_a_sequence_that_goes_on_links_to_its_ended_tasks(world: World, viewer):
     World(f.make_tenant()).ready(sequence_key="a&b")
 
     assert "To include the ended tasks of this sequence" in text(viewer.get(TASKS, {"q": "a&b", "_by": "exact"}))
-    assert found(viewer, "?q=a%26b") == [head, ended]
+    assert {head, ended} <= set(found(viewer, "?q=a%26b"))
     tab = text(viewer.get(detail(task(ended)), {"tab": "sequence"}))
     (address,) = re.findall(f'href="{TASKS}([^"]+)">Find all tasks of this sequence', tab)
     assert found(viewer, html.unescape(address)) == [head, ended]

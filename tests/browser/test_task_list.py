@@ -11,7 +11,7 @@ from tasks_app.admin.lists import paging, search
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tests.admin.world import TASKS, World
-from tests.browser.conftest import overflow
+from tests.browser.conftest import clipped, overflow
 from tests.tasks_app.factories import finish, submit
 
 pytestmark = pytest.mark.database
@@ -39,7 +39,7 @@ def test_an_operator_finds_dead_letters_by_prefix_and_payload_and_exports_them(
     page.wait_for_selector(".orbit-chips")
     page.wait_for_load_state()
     assert page.locator(ROWS).count() == 4
-    assert page.inner_text(".orbit-search-modes [aria-current]") == "Key prefix"
+    assert page.inner_text(".orbit-search-modes [aria-current]") == "Everything"
 
     page.click("#changelist a:has-text('Filters')")
     page.get_by_label("Payload contains").fill("customer-1")
@@ -93,6 +93,16 @@ def test_a_long_key_pushes_no_column_off_the_screen(world: World, log_in, pictur
         ):
             assert right_edge(page, cell) <= width, cell
     assert page.get_attribute(".field-handler_and_key .orbit-line-more [title]", "title") == "k" * 128
+
+
+def test_an_error_can_be_read_beside_the_tags(world: World, log_in, picture):
+    offer = world.started(tags=("order:22",))
+    finish(offer, Report.FAILED, error_code="CARD_DECLINED_BY_ISSUER", error_message="The card has insufficient funds")
+    page = log_in("operator", TASKS)
+    for address in (TASKS, TASKS + "?attention=DEAD"):
+        page.goto(address)
+        picture(page, "task-list-error")
+        assert clipped(page, ":is(.field-details_with_message, .field-error_with_message) .orbit-clip") == []
 
 
 def test_an_operator_follows_a_tag_and_runs_a_retry_from_its_row(world: World, log_in, picture):

@@ -159,6 +159,13 @@ def command_line() -> list[str]:
 # -- Tasks
 
 
+def admin_sites() -> list[Any]:
+    """Return every `AdminSite` that has been created so far."""
+    # This name is not in NAMES, because checking it would import the admin in projects that do not use it.
+    expect([Names("django.contrib.admin.sites", ("all_sites",))])
+    return list(getattr(import_module("django.contrib.admin.sites"), "all_sites", ()))
+
+
 def count_receivers(signal: Any) -> int:
     return len(signal.receivers)
 

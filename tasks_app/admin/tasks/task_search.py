@@ -33,6 +33,7 @@ from tasks_app.admin.tasks.task_filters import (
     payload_search_range,
     tasks_with_fairness_key,
 )
+from tasks_app.admin.tasks.task_summary import OWN_ERRORS
 from tasks_app.admin.tasks.task_tags import TaggedTasks, tag_entries
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.records.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
@@ -247,11 +248,17 @@ def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
     condition = Q(error_code=term)
     if _may_read_contents(request):
         text = term.removesuffix("…") or term
-        condition |= value_contains("error", text)
+        condition |= _error_says(text)
         code, _separator, message = text.partition(": ")
         if message:
-            condition |= Q(error_code=code) & value_contains("error", message)
+            condition |= Q(error_code=code) & _error_says(message)
     return Match(condition)
+
+
+def _error_says(text: str) -> Q:
+    """Matches the errors that contain the text, as they are stored or as pages translate them."""
+    originals = [message for message in OWN_ERRORS if text in gettext(message) and gettext(message) != message]
+    return Q(*(value_contains("error", stored) for stored in (text, *originals)), _connector=Q.OR)
 
 
 def _may_read_contents(request: HttpRequest) -> bool:

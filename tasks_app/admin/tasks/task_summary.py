@@ -1,10 +1,12 @@
 """Formats a task's state, error and URLs for both the task list and the task page."""
 
 import json
+from typing import Final
 
 from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
+from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.display.columns import shortened
@@ -15,6 +17,17 @@ from tasks_app.rules.endings import WORKER_LOST
 from tasks_app.states import TaskState
 
 ERROR_SHOWN_MAX = 160
+# The errors that Orbit itself stores with a task, in the domain's wording. Pages translate them.
+OWN_ERRORS: Final = (
+    gettext_noop("the worker was lost and the task has no retries left"),
+    gettext_noop("the worker was lost, so the task was queued again"),
+    gettext_noop("the worker shut down before the task had finished, and the task has no retries left"),
+    gettext_noop("the worker shut down before the task had finished, so the task was queued again"),
+    gettext_noop("the attempt took longer than its timeout (attempt_timeout_ms)"),
+    gettext_noop("a step was started, but its outcome is unknown"),
+    gettext_noop("the database was restored from a backup, and this task may have run after the backup was made"),
+    gettext_noop("the database was restored from a backup, and this step may have run after the backup was made"),
+)
 _RESERVED = _("A worker has been offered this task but has not started it yet.")
 _SUSPENDED = _("Suspended until a signal arrives, child tasks finish or a sleep ends. The API state is SCHEDULED.")
 
@@ -62,6 +75,7 @@ def error_message(error: str | None) -> str:
         members = json.loads(error or "{}")
         if members.get("code") == WORKER_LOST:  # Its cause, if the worker reported one, says how it was lost.
             members = members.get("cause") or members
-        return members.get("message") or ""
+        message: str = members.get("message") or ""
     except (ValueError, AttributeError):
         return ""
+    return gettext(message) if message in OWN_ERRORS else message

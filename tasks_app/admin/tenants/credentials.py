@@ -191,7 +191,7 @@ def _create_in(operator: Operator, namespace: Namespace, data: FormData) -> Outc
         queue_ids=data["queues"] or None,  # None stands for all queues, including future ones.
         expires_in_seconds=None if days is None else days * DAY_SECONDS,
     )
-    return _shown_once(_("The credential “%(name)s” was created."), data["name"], issued)
+    return _shown_once(_("The credential “%(name)s” was created."), data["name"] or issued.credential_id, issued)
 
 
 @CREATE_ACTIONS.add("add", _("Create credential"), _CREATE_EFFECT, form=AddCredentialForm)

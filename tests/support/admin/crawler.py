@@ -16,8 +16,8 @@ from tests.admin.world import START
 _IDS = re.compile(r"[0-9a-f]{32}[^/]*|\d+")
 # The links on these pages depend on the object's state, so each object is opened.
 _VARIED = re.compile(r"tasks_app_(task|queue|plan|credential)_change")
-# These forms would end the session, change the user's own permissions, or call a webhook's address.
-_UNSENT = re.compile(r"/admin/(logout|password_change|auth)/|/webhook/.*/do/test/")
+# These forms would end the session, change its language or permissions, or call a webhook's address.
+_UNSENT = re.compile(r"/admin/(logout|password_change|auth)/|/setlang/|/webhook/.*/do/test/")
 
 
 @dataclass

@@ -5,10 +5,11 @@ from typing import Any
 
 from django.apps import AppConfig
 from django.core.exceptions import ImproperlyConfigured
+from django.db.models import Model
 
 from orbit_sdk.contrib.django.server.secret_settings import hide_secret_settings
 from orbit_sdk.credentials import Credentials, register_project
-from orbit_sdk.internals.django import check_django
+from orbit_sdk.internals.django import admin_sites, check_django
 
 
 class OrbitConfig(AppConfig):
@@ -58,6 +59,22 @@ class OrbitConfig(AppConfig):
         # When `migrate` waits for a lock on Orbit's tables, this reports what blocks it. It also keeps that wait from
         # blocking other queries.
         report_waits(self)
+        if self.apps.is_installed("django.contrib.admin"):
+            add_to_own_admin_site(self.get_model("OutboxEntry"))
+
+
+def add_to_own_admin_site(model: type[Model]) -> None:
+    """Copy the model's page from Django's default admin site to the `AdminSite` that a project uses in its place.
+
+    That site has the default name. Sites with other names often serve other people, such as customers.
+    """
+    from django.contrib import admin
+
+    if not admin.site.is_registered(model):
+        return
+    for site in admin_sites():
+        if site.name == "admin" and not site.is_registered(model):
+            site.register(model, type(admin.site.get_model_admin(model)))
 
 
 def _main_credentials() -> Credentials | None:

@@ -1,5 +1,7 @@
 """Staff enter Orbit's site only if the project's own admin site admits them."""
 
+import subprocess
+import sys
 from types import ModuleType
 
 import pytest
@@ -10,6 +12,7 @@ from django.test import RequestFactory
 from django.urls import include, path
 
 from orbit_sdk.contrib.django.site.views import serve
+from tests.support.programs import program_source
 
 
 class SiteWithSecondFactor(AdminSite):
@@ -59,3 +62,11 @@ def test_the_admin_site_of_another_host_decides_too(settings):
 
     with pytest.raises(PermissionDenied):
         ask(urlconf=urlconf_with())
+
+
+def test_a_projects_own_admin_site_lists_the_outbox_and_its_other_sites_do_not(tmp_path):
+    project = program_source(__file__, "own_admin_site_project")
+
+    run = subprocess.run([sys.executable, "-c", project], cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert run.stdout.split() == ["/staff/orbit_outbox/outboxentry/", "0"], run.stderr

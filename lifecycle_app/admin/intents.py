@@ -58,8 +58,9 @@ def state_badge(intent: OperationIntent) -> str:
 
 
 def _lists_all(request: HttpRequest) -> bool:
-    """Whether the default of `WaitingFilter` is off, because the operator chose all operations or a state."""
-    return request.GET.get(WaitingFilter.parameter_name) == "all" or "state__exact" in request.GET
+    """Whether the default of `WaitingFilter` is off, because the operator searches, or chose all or a state."""
+    is_search = bool(request.GET.get("q", "").strip())
+    return is_search or request.GET.get(WaitingFilter.parameter_name) == "all" or "state__exact" in request.GET
 
 
 class WaitingFilter(admin.SimpleListFilter):
@@ -104,8 +105,9 @@ class OperationIntentAdmin(OrbitModelAdmin):
     list_display = (*_SUMMARY_FIELDS, "namespace", "created")
     list_select_related = ("namespace__application", "task", "task__storage_node")
     list_filter = (WaitingFilter, NodeFilter, "state")
-    search_fields = ("=gid", "=operation_id", "=task__requester")
-    search_help_text = _("Search by exact gid, operation ID or requester.")
+    search_fields = ("=gid", "=operation_id", "=task__requester", "=task__name")
+    unindexed_search = ("=task__name",)
+    search_help_text = _("Search by exact gid, operation ID, requester or name.")
     # These fields are shown only to operators who may read payloads.
     payload_fields = ("evidence", "tombstone")
     object_actions = (RETRY_DELETION, *DECISION_ACTIONS)

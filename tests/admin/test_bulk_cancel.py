@@ -122,15 +122,17 @@ class TestLargeSelections:
         assert [one.task_id for one in Task.objects.filter(attention="DEAD")] == [f.id_of(later)]
 
     def test_a_search_does_not_change_its_meaning_after_the_confirmation(self, world: World, operator):
-        unseen = world.ready(key="disk-cleanup")
-        f.submit_many(world.tenant, 3, resource_key="disk")
-        form = drawn(operator, f"{EVERYTHING}?q=disk")
-        ResourceKey.objects.update(resource_key="gone")  # the search now falls back to the key prefix
+        term, named = "d" * 32, world.ready().pk
+        unseen = world.ready(key=f"{term}-cleanup")
+        f.submit_many(world.tenant, 3, resource_key=term)
+        Task.objects.filter(pk=named).update(reference=term)
+        form = drawn(operator, f"{EVERYTHING}?q={term}")
+        Task.objects.update(reference=None)  # The term is no longer an ID, so the search covers key prefixes too.
 
-        response = operator.post(f"{EVERYTHING}?q=disk", form)
+        response = operator.post(f"{EVERYTHING}?q={term}", form)
 
         assert response.status_code == 200 and not BulkOperation.objects.exists()
-        assert unseen.task_id in text(operator.get(f"{EVERYTHING}?q=disk"))
+        assert unseen.task_id in text(operator.get(f"{EVERYTHING}?q={term}"))
 
     def test_the_form_is_valid_only_for_its_filter(self, world: World, operator):
         f.submit_many(world.tenant, 3, priority=2)

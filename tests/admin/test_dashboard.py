@@ -180,7 +180,7 @@ class TestTrend:
 class TestNeedsAttention:
     def test_it_lists_problems_with_their_age_and_links_to_them(self, world: World, viewer):
         response = viewer.get(START)
-        assert response.context["problems"] == [] and "Nothing needs attention." in text(response)
+        assert response.context["problems"] == [] and "found no problems." in text(response)
         world.unknown(), world.failed()
         set_columns(world.failed().task_id, updated_at=now() - 3 * 24 * 60 * tallies.MINUTE_US)
         world.paused_queue()
@@ -192,7 +192,7 @@ class TestNeedsAttention:
         assert counts == {"unknown": "1", "dead": "2", "full": "1", "paused": "1"}
         assert problems["unknown"]["names"] == (world.application().name,)
         assert "3 days ago" in problems["dead"]["oldest"] and "days" not in problems["dead"]["newest"]
-        assert "Nothing needs attention." not in text(response)
+        assert "found no problems." not in text(response)
         for need in response.context["needs"]:
             assert viewer.get(need["address"]).status_code == 200
 

@@ -1,9 +1,12 @@
-"""The page of a parent that was canceled, or whose child failed."""
+"""The page of a parent that was canceled, or whose child failed, and of a task that Orbit itself ended."""
 
 import pytest
 
+from tasks_app.admin.tasks.task_summary import OWN_ERRORS
+from tasks_app.domain.tasks.attempts import task_errors
 from tasks_app.rules.endings import Report
-from tests.admin.world import detail, send, task, text
+from tasks_app.states import TaskState
+from tests.admin.world import TASKS, detail, send, task, text
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 
@@ -43,3 +46,15 @@ def test_a_failed_parent_and_its_failed_retry_lead_to_the_child_until_that_is_re
 
     send(operator, "task.retry", child)
     assert operator.get(address).context["main_action"] == "retry"
+
+
+def test_an_expired_task_shows_its_deadline(world, viewer):
+    expired = task(f.in_state(world.tenant, TaskState.EXPIRED))
+    assert f"Deadline (UTC)</dt><dd>{expired.deadline_at:%Y-%m-%d %H:%M:%S}" in text(viewer.get(detail(expired)))
+
+
+def test_orbits_own_errors_are_shown_and_found_in_the_users_language(world, client_of):
+    lost, chinese = world.half_done(), client_of("operator", language="zh-hans")
+    page = text(chinese.get(TASKS, {"q": "步骤已开始"}))
+    assert lost.pk in page and "步骤已开始，但结果未知" in page
+    assert set(task_errors._ERROR_MESSAGES.values()) <= set(OWN_ERRORS)

@@ -37,6 +37,7 @@ from tests.admin.world import (
 )
 from tests.support.admin.actions import confirm_bulk, everything
 from tests.support.admin.bulk import confirmation, kept, run_operations
+from tests.support.admin.crawler import Crawl
 from tests.tasks_app.factories import make_tenant, now
 
 KEY, OLD_KEY, UNKNOWN_KEY = "k" * 32, "o" * 32, "u" * 32
@@ -359,3 +360,10 @@ class TestTimeZone:
         world.ready()
         for name in ("Mars/Olympus", "Europe", ""):
             assert "Time zone: UTC" in Project(time_zone=name).get(TASKS).text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", Role)
+def test_no_control_leads_to_a_refusal(world: World, role: Role):
+    world.unknown(), world.failed(), world.plan(), world.worker_session()
+    assert Crawl(Project(role=role), has_filters=False).refusals == []

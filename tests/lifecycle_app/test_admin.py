@@ -145,11 +145,18 @@ class TestLooking:
     def test_the_list_shows_that_it_is_filtered_by_default(self, site: Site):
         site.submitted(GID)
         client = client_of(user(superuser=True))
-        page = text(client.get(reverse(LIST), {"q": GID}))
+        page = text(client.get(reverse(LIST)))
         assert 'aria-current="page">Needs attention' in page and f">{GID}<" not in page
         (address,) = re.findall(r'href="([^"]*)">All operations', page)
         page = text(client.get(reverse(LIST) + html.unescape(address)))
         assert 'aria-current="page">All operations' in page and f">{GID}<" in page
+
+    def test_a_search_finds_an_operation_that_needs_no_attention(self, site: Site):
+        site.submitted(GID)
+        client = client_of(user(superuser=True))
+        for term in (GID, f"gallery {GID}"):
+            page = text(client.get(reverse(LIST), {"q": term}))
+            assert 'aria-current="page">All operations' in page and f">{GID}<" in page
 
     def test_the_page_of_a_storage_node_leads_to_what_it_has_not_finished(self, site: Site):
         node = site.connect("first")

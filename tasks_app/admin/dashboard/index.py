@@ -19,6 +19,7 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.access.project_user import ProjectUser
 from tasks_app.admin.access.tenant_scope import application_ids
 from tasks_app.admin.dashboard import getting_started, space
 from tasks_app.admin.dashboard.overview import overview
@@ -143,6 +144,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     context["needs"] = needs
     context["problems"] = [need for need in needs if not need["is_clear"]]
     context["passed"] = [need for need in needs if need["is_clear"] and not _tiles[need["name"]].is_optional]
+    context["unchecked"] = [tile.title for tile in _tiles.values() if tile not in visible and _concerns(request, tile)]
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
         # The trend counts new unknown outcomes. That tile's `latest` has the times at which they arose.
@@ -150,6 +152,11 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     if request.user.has_perm(_tiles["cleanup"].right):
         context["space"] = space.report(application_ids(request))
     return context
+
+
+def _concerns(request: HttpRequest, tile: Tile) -> bool:
+    """Whether the user should know that a check is hidden. No role of a Django project may see the servers."""
+    return not tile.is_optional and not (tile.name == "nodes" and isinstance(request.user, ProjectUser))
 
 
 def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:

@@ -27,6 +27,7 @@ OWN_ERRORS: Final = (
     gettext_noop("a step was started, but its outcome is unknown"),
     gettext_noop("the database was restored from a backup, and this task may have run after the backup was made"),
     gettext_noop("the database was restored from a backup, and this step may have run after the backup was made"),
+    gettext_noop("the message was erased, because the task is sensitive"),
 )
 _RESERVED = _("A worker has been offered this task but has not started it yet.")
 _SUSPENDED = _("Suspended until a signal arrives, child tasks finish or a sleep ends. The API state is SCHEDULED.")

@@ -297,7 +297,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def render(self, request: HttpRequest, template: str, title: StrOrPromise, **context: Any) -> HttpResponse:
         site = self.admin_site.each_context(request)
-        return TemplateResponse(request, f"orbit/{template}", {**site, "opts": self.opts, "title": title, **context})
+        # With `opts`, the theme's breadcrumbs link to the list.
+        heading = {"opts": self.opts} if self.has_view_permission(request) else {"content_title": title}
+        return TemplateResponse(request, f"orbit/{template}", {**site, **heading, "title": title, **context})
 
     def action_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
         """GET shows the confirmation form. POST performs the action, unless it only asks for a preview."""

@@ -7,7 +7,7 @@ import pytest
 from tasks_app.admin.task_actions import bulk_operations, bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.errors import NotFound
-from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, ResourceKey, Task
+from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
 from tasks_app.rules.endings import Report
 from tests.admin.world import BOSS, TASKS, World, detail, task, text, url
 from tests.support.admin.bulk import confirm, confirmation, drawn, finished, kept
@@ -123,7 +123,7 @@ class TestLargeSelections:
 
     def test_a_search_does_not_change_its_meaning_after_the_confirmation(self, world: World, operator):
         term, named = "d" * 32, world.ready().pk
-        unseen = world.ready(key=f"{term}-cleanup")
+        world.ready(key=f"{term}-cleanup")
         f.submit_many(world.tenant, 3, resource_key=term)
         Task.objects.filter(pk=named).update(reference=term)
         form = drawn(operator, f"{EVERYTHING}?q={term}")
@@ -132,7 +132,7 @@ class TestLargeSelections:
         response = operator.post(f"{EVERYTHING}?q={term}", form)
 
         assert response.status_code == 200 and not BulkOperation.objects.exists()
-        assert unseen.task_id in text(operator.get(f"{EVERYTHING}?q={term}"))
+        assert operator.get(f"{EVERYTHING}?q={term}").context["count"] == 4
 
     def test_the_form_is_valid_only_for_its_filter(self, world: World, operator):
         f.submit_many(world.tenant, 3, priority=2)

@@ -83,7 +83,9 @@ def test_a_key_prefix_finds_dead_letters_behind_hundreds_of_other_matches(
     assert matching(viewer, "?q=order-&attention=DEAD") == dead
 
 
-@pytest.mark.parametrize("query", ["?q=order-&_by=prefix", "?q=order-&_by=prefix&state__exact=READY", "?q=account&_by=exact"])
+@pytest.mark.parametrize(
+    "query", ["?q=order-&_by=prefix", "?q=order-&_by=prefix&state__exact=READY", "?q=account&_by=exact"]
+)
 def test_a_search_with_many_matches_reaches_each_of_them_once(world: World, viewer, monkeypatch, query: str):
     monkeypatch.setattr(search, "INLINE_MAX", 3)
     monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 7)

@@ -11,7 +11,9 @@ Path("shop/admin.py").write_text(
 )
 sys.path.insert(0, "")
 CONTRIB = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
-settings.configure(SECRET_KEY="k" * 50, ROOT_URLCONF="__main__", INSTALLED_APPS=["shop", *CONTRIB, "orbit_sdk.contrib.django"])
+settings.configure(
+    SECRET_KEY="k" * 50, ROOT_URLCONF="__main__", INSTALLED_APPS=["shop", *CONTRIB, "orbit_sdk.contrib.django"]
+)
 django.setup()
 shop = sys.modules["shop.admin"]
 urlpatterns = [path("staff/", shop.site.urls), path("vendors/", shop.vendors.urls)]

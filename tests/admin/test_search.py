@@ -154,7 +154,7 @@ class TestEverythingThatPagesShow:
         shown = ["überweisung", "CAFÉ", "smtp DOWN", '"a/b" 失败 😀', "(100%) SMTP", "429", "bank", "BANK: Überw…"]
         for term in (*shown, message, f"BANK: {message}"):
             assert found(operator, "?" + urlencode({"q": term})) == [wanted.pk], term
-        for term in ("message", '"message"', "detail", "next_step", "BROKEN: Überweisung", "1%0"):
+        for term in ("message", '"message"', "detail", "next_step", "BROKEN: Überweisung", "1%0", "ΐ𐐨" * 500):
             assert found(operator, "?" + urlencode({"q": term})) == [], term
 
     def test_the_audit_log_finds_what_a_credential_did_and_what_was_done_to_it(self, world: World, viewer):

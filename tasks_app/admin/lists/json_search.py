@@ -21,7 +21,7 @@ _PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]")
 _ANY_WHITESPACE: Final = r"(?:\s|\\[nrt])+"  # Pages show a line break in a string as a space.
 _NOT_IN_NAME: Final = r'(?![^"\\]*"\s*:)'  # A colon follows the string of a member's name.
-VALUE_CHARACTERS_MAX: Final = 500  # The engines limit the size of a pattern.
+VALUE_CHARACTERS_MAX: Final = 200  # The engines limit the size of a pattern.
 _PHRASES_MAX: Final = 50  # SQLite limits the size of a condition.
 # Matches the tasks whose payload is not hidden. `is_sensitive` is true or NULL. Every Celery message contains the text
 # MESSAGE_MARK, and it also contains SHOWN_MARK if its caller has hidden nothing.
@@ -104,7 +104,7 @@ def _in_any_case(character: str) -> str:
     for variant in {character, character.lower(), character.upper()}:
         spellings.add(re.escape(json.dumps(variant, ensure_ascii=False)[1:-1]))
         units = re.findall("....", variant.encode("utf-16-be").hex())
-        spellings.add("".join(r"\\u" + "".join(map(_in_any_case, unit)) for unit in units))
+        spellings |= {"".join(rf"\\u{case(unit)}" for unit in units) for case in (str.lower, str.upper)}
     return f"(?:{'|'.join(sorted(spellings))})"
 
 

@@ -5,7 +5,7 @@ A *gid* is the integer that identifies a download. An *operation* is its submiss
 """
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from lifecycle_app import limits
 from lifecycle_app.evidence import Kind
@@ -13,7 +13,17 @@ from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.api.description.examples import YOUR_ID
 from tasks_app.api.description.openapi import Parameter, add_components
-from tasks_app.limits import REASON_LENGTH_MAX
+from tasks_app.api.description.schema_components.common import (
+    Reason,
+)
+from tasks_app.shared.declarations import (
+    Id,
+    Message,
+    between,
+    choice,
+    doc,
+    printable,
+)
 from tasks_app.wire.json_schema import (
     BOOLEAN,
     INTEGER,
@@ -25,7 +35,6 @@ from tasks_app.wire.json_schema import (
     one_of,
     open_object,
     ref,
-    request_object,
     response_object,
     text,
 )
@@ -62,11 +71,24 @@ _EVIDENCE: Final[Schema] = open_object(
     },
 )
 
-# The first argument of `request_object` lists the required members. That of `response_object` lists the optional ones.
+
+class OperationRequest(Message):
+    gid: Annotated[int, between(limits.GID_MIN, limits.GID_MAX), doc(_GID["description"])]
+    name: Annotated[str, printable(limits.NAME_LENGTH_MAX)]
+    requester: Annotated[str, printable(limits.REQUESTER_LENGTH_MAX), doc(_REQUESTER["description"])]
+
+
+class OperationReconcileRequest(Message):
+    """An operator's decision. It is refused unless `operation_id` and `state` are still the current values."""
+
+    operation_id: Id
+    state: Annotated[str, choice(IntentState.values)]
+    decision: Annotated[str, choice(Decision.values)]
+    reason: Reason
+
+
+# The first argument of `response_object` lists the optional members.
 COMPONENTS: Final[Mapping[str, Schema]] = {
-    "OperationRequest": request_object(
-        ["gid", "name", "requester"], gid=_GID, name=text(1, limits.NAME_LENGTH_MAX), requester=_REQUESTER
-    ),
     # `state` is Orbit's record of the submission, and `status` is what users see. `last_revision` is the number of the
     # storage node's newest report. `legacy` is true if reports without an operation id apply to this operation.
     "Operation": response_object(
@@ -95,14 +117,6 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         ),
     ),
     "Favorite": response_object(gid=_GID, requester=STRING, created_at=ref("Instant")),
-    # An operator's decision. It is refused unless `operation_id` and `state` are still the current values.
-    "OperationReconcileRequest": request_object(
-        ["operation_id", "state", "decision", "reason"],
-        operation_id=ref("Id"),
-        state=_STATE,
-        decision=one_of(Decision.values),
-        reason=text(1, REASON_LENGTH_MAX),
-    ),
     # The result of the decision LOOKUP, which asks the upstream whether it has the gid.
     "Lookup": response_object(
         ["operation_id", "request", "status", "answer", "elapsed_ms", "contents_hidden"],

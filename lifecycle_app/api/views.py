@@ -16,7 +16,14 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from lifecycle_app import limits
-from lifecycle_app.api.schemas import GID_IN_PATH, REQUESTER, REQUESTER_IN_PATH, STATE
+from lifecycle_app.api.schemas import (
+    GID_IN_PATH,
+    REQUESTER,
+    REQUESTER_IN_PATH,
+    STATE,
+    OperationReconcileRequest,
+    OperationRequest,
+)
 from lifecycle_app.domain import deletion, operations, reconciliation
 from lifecycle_app.domain.creation import Generation
 from lifecycle_app.domain.reconciliation import Verdict
@@ -26,13 +33,13 @@ from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import TEXTS
 from lifecycle_app.upstream.client import configured_upstream
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
+from tasks_app.api.description.schema_components.common import Empty
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses.envelope import RawJson
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import Fields
 from tasks_app.wire.json_schema import nullable, page, ref, response_object
 from tasks_app.wire.printable import printable_fault
 
@@ -65,7 +72,7 @@ class Operations(_OperationChange):
             "ALREADY_EXISTS, with the current state, if the gid already has an active generation. Returns 502 if "
             "the prepare call failed or the upstream rejected the submission; no operation is kept."
         ),
-        body="OperationRequest",
+        body=OperationRequest,
         responses={
             201: Returns(_OPERATION, "Submitted.", {"Location": "The operation."}),
             202: Returns(_OPERATION, "The outcome of the submission is unknown.", {"Location": "The operation."}),
@@ -73,14 +80,8 @@ class Operations(_OperationChange):
         error_statuses=[409, 502],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        gid = fields.required_integer("gid")
-        if not limits.GID_MIN <= gid <= limits.GID_MAX:
-            fault = "must be a positive 63-bit integer"
-            raise InvalidArgument.field("gid", fault, minimum=limits.GID_MIN, maximum=limits.GID_MAX)
-        name, requester = fields.required_string("name"), fields.required_string("requester")
-        _require_printable("name", name, limits.NAME_LENGTH_MAX)
-        _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
+        body = self.body(OperationRequest)
+        gid, name, requester = body.gid, body.name, body.requester
         # A `Generation` is one request for a gid. It has its own operation id, because a deleted gid can be requested
         # again. `current_owner()` names this process, so that another one can take over if it dies during the call.
         generation = Generation(self.principal.namespace_id, gid, name, requester, current_owner(), self.actor)
@@ -163,7 +164,7 @@ class OperationReconcile(_OperationChange):
             "operation no longer exists."
         ),
         parameters=[GID_IN_PATH],
-        body="OperationReconcileRequest",
+        body=OperationReconcileRequest,
         responses={
             200: Returns(
                 response_object(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")),
@@ -174,11 +175,9 @@ class OperationReconcile(_OperationChange):
     )
     def post(self, request: Request, gid: str) -> HttpResponse:
         namespace_id, parsed_gid = self.principal.namespace_id, _gid_of(gid)
-        fields = self.fields()
-        operation_id = fields.required_identity("operation_id")
-        state = IntentState(_one_of(fields, "state", IntentState.values))
-        decision = Decision(_one_of(fields, "decision", Decision.values))
-        verdict = Verdict(namespace_id, parsed_gid, operation_id, state, decision, fields.required_string("reason"))
+        body = self.body(OperationReconcileRequest)
+        state, decision = IntentState(body.state), Decision(body.decision)
+        verdict = Verdict(namespace_id, parsed_gid, body.operation_id, state, decision, body.reason)
         looked_up = reconciliation.reconcile(verdict, upstream=configured_upstream(), actor=self.actor)
         data: dict[str, Any] = {"operation": None}  # The decision NOT_SUBMITTED may have removed the operation.
         with suppress(NotFound):
@@ -197,7 +196,7 @@ class OperationFavorite(Endpoint):
         summary="Mark a gid as a requester's favourite",
         description="This request is idempotent. Favourites are removed when the files are deleted.",
         parameters=[GID_IN_PATH, REQUESTER_IN_PATH],
-        optional_body="Empty",
+        optional_body=Empty,
         responses={
             200: Returns(response_object(favorite=ref("Favorite")), "The gid was already a favourite."),
             201: Returns(response_object(favorite=ref("Favorite")), "The gid is now a favourite."),
@@ -205,7 +204,7 @@ class OperationFavorite(Endpoint):
         error_statuses=[404],
     )
     def post(self, request: Request, gid: str, requester: str) -> HttpResponse:
-        self.fields()  # only to validate the body, which has no members
+        self.body(Empty)
         parsed_gid = _gid_of(gid)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
         favorite, is_new = operations.add_favorite(self.principal.namespace_id, parsed_gid, requester)
@@ -254,13 +253,6 @@ def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[st
         "evidence": RawJson(intent.evidence) if with_evidence and intent.evidence is not None else None,
     }
     return {name: value for name, value in members.items() if value is not None}
-
-
-def _one_of(fields: Fields, name: str, allowed: list[str]) -> str:
-    text = fields.required_string(name)
-    if text not in allowed:
-        raise InvalidArgument.field(name, f"must be one of {', '.join(allowed)}", allowed=allowed)
-    return text
 
 
 def _require_printable(field: str, text: str, length_max: int) -> None:

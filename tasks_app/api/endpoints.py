@@ -48,7 +48,6 @@ _METHODS: Final = ("GET", "HEAD", "POST", "PATCH", "DELETE", "PUT")
 _MEDIA_TYPE: Final = re.compile(
     r'[ \t]*application/json[ \t]*(;[ \t]*charset=(utf-8|"utf-8")[ \t]*)?', re.ASCII | re.IGNORECASE
 )
-_REVISION: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _NO_BODY: Final = parse_document("{}")
 
 
@@ -213,14 +212,6 @@ class Endpoint(APIView):
         HEAD runs GET, and the server drops the body.
         """
         return response
-
-
-def revision_of(fields: Fields) -> int:
-    """Parses the required field `revision`, which is a decimal number in a string."""
-    text = fields.required_string("revision")
-    if _REVISION.fullmatch(text) is None:
-        raise errors.InvalidArgument.field(fields.path("revision"), 'must be a revision: a decimal number such as "7"')
-    return int(text)
 
 
 def reason_of(fields: Fields) -> str | None:

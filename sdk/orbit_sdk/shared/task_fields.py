@@ -34,6 +34,7 @@ CONTINUE: Final = "continue"
 PAYLOAD_SIZE: Final = size(limits.PAYLOAD_BYTES_MAX)
 Priority = Annotated[int, between(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)]
 Delay = Annotated[int, between(0, limits.HORIZON_MS_MAX)]
+QueueChoice = Annotated[Name, doc("The queue's name or ID. An alternative to `queue_id`.")]
 QueueId = Annotated[str, form(ID_PATTERN, f"{ID_RULE}; to give a name, use queue")]
 _Backoff = Annotated[int, between(0, limits.RETRY_BACKOFF_MS_MAX)]
 # The first member of each pair is refused together with the second.
@@ -142,7 +143,7 @@ class TaskRequest(StoredOptions):
     handler_version: Name
     payload_version: Name
     payload: Annotated[Raw, PAYLOAD_SIZE]
-    queue: Annotated[Omittable[Name], doc("The queue's name or ID. Send either this or `queue_id`.")] = None
+    queue: Omittable[QueueChoice] = None
     queue_id: Omittable[QueueId] = None
     priority: Annotated[
         Omittable[Priority],

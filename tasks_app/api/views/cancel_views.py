@@ -7,14 +7,20 @@ which tasks are left out. The cursor has that time, and the position at which th
 
 import time
 from dataclasses import astuple, replace
-from typing import Final
+from typing import Annotated, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app import limits
 from tasks_app.api.description.openapi import Returns, operation
-from tasks_app.api.endpoints import Endpoint, reason_of
+from tasks_app.api.description.schema_components.common import (
+    Filter,
+    Reason,
+    Timestamp,
+    choices,
+    instant_of,
+)
+from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
@@ -24,14 +30,47 @@ from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
+from tasks_app.shared.declarations import (
+    Id,
+    Message,
+    Name,
+    Omittable,
+    count,
+    doc,
+)
+from tasks_app.shared.task_fields import Priority, QueueChoice
 from tasks_app.states import Action, TaskState
-from tasks_app.wire.json_fields import Faults, Fields, read_string
 from tasks_app.wire.json_schema import ref
-from tasks_app.wire.printable import printable_fault
 
 WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done and a cursor
-_NAME_LENGTH_MAX: Final = 2048  # for a filter's value, unless the caller of `name_filter` sets a lower limit
 _STATES: Final = sorted(state.value for state in CANCELABLE)
+
+
+class Selection(Message, kw_only=True):
+    """The members that the requests share which act on one page of the tasks that match a filter."""
+
+    queue: Omittable[QueueChoice] = None
+    queue_id: Omittable[Id] = None
+    handler: Omittable[Filter] = None
+    fairness_key: Omittable[Name] = None
+    tag: Omittable[Name] = None
+    reason: Omittable[Reason] = None
+    dry_run: Annotated[bool, doc("Whether to only count the tasks, in `matched`.")] = False
+    cursor: Annotated[Omittable[str], doc("The `next_cursor` of the previous response.")] = None
+
+
+class CancelSelection(Selection, kw_only=True):
+    states: Annotated[tuple[str, ...], count(1, len(_STATES)), choices(_STATES)] = ()
+    priority: Omittable[Priority] = None
+    resource_key: Omittable[Filter] = None
+    created_from: Omittable[Timestamp] = None
+    created_to: Omittable[Timestamp] = None
+    parent_task_id: Omittable[Id] = None
+    all: Annotated[bool, doc("Must be true if no filter is given.")] = False
+    children: Annotated[bool, doc("Whether to also cancel unfinished descendants. Always applies to a flow.")] = False
+    tree: Annotated[
+        bool, doc("Like `children`, but also covers their replays and children that are submitted later.")
+    ] = False
 
 
 class TasksCancel(Endpoint):
@@ -47,17 +86,16 @@ class TasksCancel(Endpoint):
             "Running tasks are asked to stop, and UNKNOWN ones will not run again. This request is not atomic, and "
             "you can safely repeat it. Matching tasks that are still in an outbox are canceled on arrival."
         ),
-        body="CancelSelection",
+        body=CancelSelection,
         responses={200: Returns(ref("CancelResult"), "What this request did, and where to continue.")},
         error_statuses=[404],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        queue_id = self.queue_id(name_filter(fields, "queue"), fields.identity("queue_id"))
-        task_filter, is_dry_run = _filter(fields, queue_id), bool(fields.boolean("dry_run"))
-        cancel = Cancel(self.actor, reason_of(fields), _scope(fields))
+        body = self.body(CancelSelection)
+        task_filter, is_dry_run = _filter(body, self.queue_id(body.queue, body.queue_id)), body.dry_run
+        cancel = Cancel(self.actor, body.reason, _scope(body))
         binding = self._binding(task_filter, cancel.scope, is_dry_run=is_dry_run)
-        cursor = fields.string("cursor")
+        cursor = body.cursor
         if cursor is None:
             created_to, start = self._begin_run(task_filter, cancel, is_dry_run=is_dry_run), Position()
         else:
@@ -106,12 +144,11 @@ class TasksCancel(Endpoint):
         return ["cancel", self.principal.namespace_id, *astuple(task_filter), scope.name, is_dry_run]
 
 
-def _scope(fields: Fields) -> Scope:
+def _scope(body: CancelSelection) -> Scope:
     """Returns what to cancel with a task. CHILDREN is its descendants; TREE adds their replays and later children."""
-    children = fields.boolean("children")
-    if fields.boolean("tree"):
+    if body.tree:
         return Scope.TREE
-    return Scope.CHILDREN if children else Scope.TASK
+    return Scope.CHILDREN if body.children else Scope.TASK
 
 
 def _end_of_selection(task_filter: TaskFilter) -> int:
@@ -120,34 +157,19 @@ def _end_of_selection(task_filter: TaskFilter) -> int:
     return just_after_now if task_filter.created_to is None else min(task_filter.created_to, just_after_now)
 
 
-def _filter(fields: Fields, queue_id: str | None) -> TaskFilter:
-    states = {read_string(node) for node in fields.elements("states", at_least=1, at_most=len(_STATES)) or ()}
-    if not states <= set(_STATES):
-        raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
+def _filter(body: CancelSelection, queue_id: str | None) -> TaskFilter:
     task_filter = TaskFilter(
         queue_id=queue_id,
-        states=tuple(map(TaskState, sorted(states))),
-        handler=name_filter(fields, "handler"),
-        priority=fields.integer("priority"),
-        resource_key=name_filter(fields, "resource_key"),
-        created_from=fields.instant("created_from"),
-        created_to=fields.instant("created_to"),
-        parent_task_id=fields.identity("parent_task_id"),
-        fairness_key=name_filter(fields, "fairness_key", length_max=limits.NAME_LENGTH_MAX),
-        tag=name_filter(fields, "tag", length_max=limits.NAME_LENGTH_MAX),
+        states=tuple(map(TaskState, sorted(set(body.states)))),
+        handler=body.handler,
+        priority=body.priority,
+        resource_key=body.resource_key,
+        created_from=instant_of(body.created_from),
+        created_to=instant_of(body.created_to),
+        parent_task_id=body.parent_task_id,
+        fairness_key=body.fairness_key,
+        tag=body.tag,
     )
-    faults = Faults()
-    faults.range("priority", task_filter.priority, limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
-    if not fields.boolean("all") and task_filter == TaskFilter():
-        faults.add("all", "must be true if no filter is given")
-    if refusal := faults.refusal():
-        raise refusal
+    if not body.all and task_filter == TaskFilter():
+        raise InvalidArgument.field("all", "must be true if no filter is given")
     return task_filter
-
-
-def name_filter(fields: Fields, member: str, *, length_max: int = _NAME_LENGTH_MAX) -> str | None:
-    """Returns the optional member of a filter. Raises InvalidArgument unless it is a printable name."""
-    name = fields.string(member)
-    if name is not None and (reason := printable_fault(name, length_max=length_max)):
-        raise InvalidArgument.field(member, reason)
-    return name

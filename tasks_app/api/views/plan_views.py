@@ -8,13 +8,19 @@ identifies the list, so that its cursors are valid for no other.
 """
 
 from dataclasses import asdict
-from typing import Final
+from typing import Annotated, Final
 
+import msgspec
 from django.http import HttpResponse
+from msgspec import Meta, Raw
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
-from tasks_app.api.endpoints import Endpoint, revision_of
+from tasks_app.api.description.schema_components.common import (
+    Empty,
+    Reason,
+)
+from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses import visibility
 from tasks_app.api.responses.documents import firing_document
 from tasks_app.api.responses.envelope import RawJson
@@ -24,17 +30,102 @@ from tasks_app.domain.plans import editing, firing, plans, refreshing, sources, 
 from tasks_app.domain.plans.definitions import PlanDefinition, read_definition, with_queue_id
 from tasks_app.domain.plans.task_history import DeclaredTask
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import InvalidArgument
+from tasks_app.shared.declarations import (
+    Id,
+    Message,
+    Name,
+    Omittable,
+    Revision,
+    choice,
+    count,
+    doc,
+    part_of,
+)
+from tasks_app.shared.task_fields import TaskRequest
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import Fields, read_object, read_string
+from tasks_app.wire.json_fields import read_structure
 from tasks_app.wire.json_schema import BOOLEAN, page, ref, response_object
 from tasks_app.wire.strict_json import JsonNode
 
 _PLAN: Final = response_object(plan=ref("Plan"))
 
 
-def _definition(principal: Principal, node: JsonNode) -> PlanDefinition:
-    return with_queue_id(principal, read_definition(node))
+# A definition is stored as it was sent, so `_definition` reads it from the document.
+_Definition = Annotated[Raw, Meta(extra_json_schema=ref("PlanDefinition"))]
+_Aliases = Annotated[tuple[Name, ...], count(0, syncing.ALIASES_MAX)]
+PlanOptions: Final = part_of(TaskRequest, "PlanOptions", refreshing.OPTIONS)
+
+
+class PlanRequest(Message):
+    name: Name
+    definition: _Definition
+
+
+class PlanSetRequest(PlanRequest):
+    own_options: Annotated[
+        Omittable[list[Annotated[str, choice(refreshing.OPTIONS)]]],
+        count(0, len(refreshing.OPTIONS)),
+        doc(
+            "For a plan named `HANDLER:…`, the members of its task that do not follow the task's code. By default, "
+            "they are those that differ from the code when a worker first sees the definition."
+        ),
+    ] = None
+
+
+class PlanName(Message):
+    name: str
+    renamed: Annotated[bool, doc("Also delete the plan if it has followed its task to another name.")] = False
+
+
+class PlanVersionRequest(Message):
+    definition: _Definition
+
+
+class PlanActivation(Message):
+    version: Annotated[int, Meta(extra_json_schema={"minimum": 1})]
+    revision: Revision
+
+
+class PlanNote(Message):
+    note: Omittable[Reason] = None
+
+
+class DeclaredPlan(PlanRequest):
+    aliases: _Aliases = ()  # former names, whose pause and fire times the plan takes over
+
+
+class SyncedTask(Message):
+    handler: Name
+    queue: Omittable[Name] = None  # its name or its ID
+    aliases: _Aliases = ()
+
+
+class PlanRefresh(Message):
+    plan_id: Id
+    version: int
+    options: Omittable[PlanOptions] = None  # type: ignore[valid-type]  # If it is omitted, the plan stays as it is.
+
+    def answer(self) -> refreshing.Refresh:
+        options = msgspec.to_builtins(self.options)
+        texts = options and {name: msgspec.json.encode(options[name]).decode() for name in sorted(options)}
+        return refreshing.Refresh(self.plan_id, self.version, texts)
+
+
+class PlanSyncRequest(Message):
+    source: Name  # the program, whose name stays the same across deploys
+    worker_id: Id  # random, and kept while the process runs
+    plans: Annotated[list[DeclaredPlan], count(0, syncing.PLANS_MAX)]
+    # Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.
+    tasks: Annotated[tuple[SyncedTask, ...], count(0, syncing.TASKS_MAX)] = ()
+    # It changes with the options of `tasks`. The newest worker that sends it gets `to_refresh`.
+    options_digest: Omittable[str] = None
+    refreshes: Annotated[tuple[PlanRefresh, ...], count(0, refreshing.PLANS_MAX)] = ()  # answers to `to_refresh`
+    stopping: bool = False  # True in the last request of a worker, which changes no plan
+
+
+def _definition(principal: Principal, holder: JsonNode) -> PlanDefinition:
+    """Reads the member `definition` of the object `holder`."""
+    return with_queue_id(principal, read_definition(holder.members()["definition"]))
 
 
 class Plans(Endpoint):
@@ -46,16 +137,12 @@ class Plans(Endpoint):
             "A plan is a recurring schedule. Version 1 becomes active immediately. An interval plan first fires "
             "one interval later."
         ),
-        body="PlanRequest",
+        body=PlanRequest,
         responses={201: Returns(_PLAN, "The plan was created.", {"Location": "The plan."})},
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        name, definition = (
-            fields.required_string("name"),
-            _definition(self.principal, fields.required_node("definition")),
-        )
+        name, definition = self.body(PlanRequest).name, _definition(self.principal, self.document)
         created = plans.create(self.principal, name, definition, actor=self.actor)
         location = f"/v1/plans/{created.plan.plan_id}"
         return self.respond(
@@ -90,29 +177,15 @@ class PlansSet(Endpoint):
             "A paused plan stays paused, and an unchanged schedule keeps its fire times. Refused for a plan that is "
             "declared in code. This request is idempotent."
         ),
-        body="PlanSetRequest",
+        body=PlanSetRequest,
         responses={200: Returns(_PLAN, "The definition is active.")},
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        name, definition = (
-            fields.required_string("name"),
-            _definition(self.principal, fields.required_node("definition")),
-        )
-        plan = editing.set_by_name(self.principal, name, definition, actor=self.actor, own_options=_own_options(fields))
+        body, definition = self.body(PlanSetRequest), _definition(self.principal, self.document)
+        own_options = None if body.own_options is None else set(body.own_options)
+        plan = editing.set_by_name(self.principal, body.name, definition, actor=self.actor, own_options=own_options)
         return self.respond({"plan": visibility.plan(self.principal, plans.get(self.principal, plan.plan_id))})
-
-
-def _own_options(fields: Fields) -> set[str] | None:
-    nodes = fields.elements("own_options", at_most=len(refreshing.OPTIONS))
-    if nodes is None:
-        return None
-    for node in nodes:
-        if read_string(node) not in refreshing.OPTIONS:
-            reason = f"must be one of {', '.join(refreshing.OPTIONS)}"
-            raise InvalidArgument.field(node.path, reason, allowed=list(refreshing.OPTIONS))
-    return set(map(read_string, nodes))
 
 
 class PlansDelete(Endpoint):
@@ -121,15 +194,14 @@ class PlansDelete(Endpoint):
         action=Action.PLANS_MANAGE,
         summary="Delete a plan by name",
         description="Has the same effect as deleting the plan by its ID. This request is idempotent.",
-        body="PlanName",
+        body=PlanName,
         responses={200: Returns(response_object(deleted=BOOLEAN), "`deleted` is false if no plan had the name.")},
         error_statuses=[409],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        name, renamed = fields.required_string("name"), bool(fields.boolean("renamed"))
+        body = self.body(PlanName)
         # With `renamed`, this also finds a plan that had the name before its task was renamed.
-        plan_ids = editing.ids_of(self.principal, name, renamed=renamed)
+        plan_ids = editing.ids_of(self.principal, body.name, renamed=body.renamed)
         for plan_id in plan_ids:
             deletion.delete_plan(self.principal, plan_id, actor=self.actor)
         return self.respond({"deleted": bool(plan_ids)})
@@ -148,38 +220,30 @@ class PlansSync(Endpoint):
             "declares a set that Orbit first saw later than this one. A worker counts for "
             f"{sources.WORKER_TIMEOUT_SECONDS} seconds after its last request, so repeat the request while it runs."
         ),
-        body="PlanSyncRequest",
+        body=PlanSyncRequest,
         responses={200: Returns(response_object(sync=ref("PlanSync")), "What was changed.")},
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        source, worker_id = fields.required_string("source"), fields.required_identity("worker_id")
-        nodes = fields.required_elements("plans", at_most=syncing.PLANS_MAX)
-        items = [read_object(node, required=("name", "definition"), optional=("aliases",)) for node in nodes]
+        # The domain checks the values, because a bad refresh must not fail the sync of the other plans.
+        body = read_structure(self.document, PlanSyncRequest)
+        nodes = self.document.members()["plans"].elements()
         declared = [
-            (item.required_string("name"), _definition(self.principal, item.required_node("definition")))
-            for item in items
+            (plan.name, _definition(self.principal, node)) for plan, node in zip(body.plans, nodes, strict=True)
         ]
-        aliases = {}
-        for item in items:
-            former_names = item.elements("aliases", at_most=syncing.ALIASES_MAX)
-            if former_names:
-                aliases[item.required_string("name")] = [read_string(node) for node in former_names]
-        tasks = [_declared_task(node) for node in fields.elements("tasks", at_most=syncing.TASKS_MAX) or ()]
-        if fields.boolean("stopping"):
+        if body.stopping:
             # The worker's declarations stop counting, so that another worker's can take effect. No plan changes.
-            synced = syncing.withdraw(self.principal, worker_id)
+            synced = syncing.withdraw(self.principal, body.worker_id)
         else:
             synced = syncing.sync(
                 self.principal,
-                source,
-                worker_id,
+                body.source,
+                body.worker_id,
                 declared,
-                aliases=aliases,
-                tasks=tasks,
-                options_digest=fields.string("options_digest"),
-                refreshes=[_refresh(node) for node in fields.elements("refreshes", at_most=refreshing.PLANS_MAX) or ()],
+                aliases={plan.name: list(plan.aliases) for plan in body.plans if plan.aliases},
+                tasks=[DeclaredTask(task.handler, task.queue, list(task.aliases)) for task in body.tasks],
+                options_digest=body.options_digest,
+                refreshes=[refresh.answer() for refresh in body.refreshes],
                 actor=self.actor,
             )
         document = asdict(synced)
@@ -187,19 +251,6 @@ class PlansSync(Endpoint):
         if outdated:
             document["to_refresh"] = [{**plan._asdict(), "task": RawJson(plan.task)} for plan in outdated]
         return self.respond({"sync": document})
-
-
-def _refresh(node: JsonNode) -> refreshing.Refresh:
-    fields = read_object(node, required=("plan_id", "version"), optional=("options",))
-    options = fields.object("options", optional=refreshing.OPTIONS)
-    texts = None if options is None else {name: options.required_node(name).raw for name in sorted(options.names())}
-    return refreshing.Refresh(fields.required_identity("plan_id"), fields.required_integer("version"), texts)
-
-
-def _declared_task(node: JsonNode) -> DeclaredTask:
-    task = read_object(node, required=("handler",), optional=("queue", "aliases"))
-    aliases = [read_string(alias) for alias in task.elements("aliases", at_most=syncing.ALIASES_MAX) or ()]
-    return DeclaredTask(task.required_string("handler"), task.string("queue"), aliases)
 
 
 class Plan(Endpoint):
@@ -235,12 +286,13 @@ class PlanVersions(Endpoint):
         action=Action.PLANS_MANAGE,
         summary="Create a new version of a plan",
         description="Versions are immutable. A new version does not fire until you activate it.",
-        body="PlanVersionRequest",
+        body=PlanVersionRequest,
         responses={201: Returns(response_object(version=ref("PlanVersion")), "The version was created.")},
         error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        definition = _definition(self.principal, self.fields().required_node("definition"))
+        self.body(PlanVersionRequest)
+        definition = _definition(self.principal, self.document)
         version = plans.add_version(self.principal, plan_id, definition, actor=self.actor)
         return self.respond({"version": visibility.plan_version(self.principal, version)}, status=201)
 
@@ -291,14 +343,15 @@ class PlanActivate(Endpoint):
         action=Action.PLANS_MANAGE,
         summary="Activate a version of a plan",
         description="Replaces the active version immediately. Intervals are measured from the time of activation.",
-        body="PlanActivation",
+        body=PlanActivation,
         responses={200: Returns(_PLAN, "Active.")},
         error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        fields = self.fields()
-        version, revision = fields.required_integer("version"), revision_of(fields)
-        plan = plans.activate(self.principal, plan_id, version=version, revision=revision, actor=self.actor)
+        body = self.body(PlanActivation)
+        plan = plans.activate(
+            self.principal, plan_id, version=body.version, revision=int(body.revision), actor=self.actor
+        )
         return self.respond({"plan": visibility.plan(self.principal, plan)})
 
 
@@ -311,11 +364,11 @@ class PlanPause(Endpoint):
             "A paused plan fires only when triggered manually. Fire times that pass during the pause are not "
             "caught up. This request is idempotent."
         ),
-        optional_body="PlanNote",
+        optional_body=PlanNote,
         responses={200: Returns(_PLAN, "Paused.")},
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        plan = plans.pause(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
+        plan = plans.pause(self.principal, plan_id, note=self.body(PlanNote).note, actor=self.actor)
         return self.respond({"plan": visibility.plan(self.principal, plan)})
 
 
@@ -325,12 +378,12 @@ class PlanResume(Endpoint):
         action=Action.PLANS_MANAGE,
         summary="Resume a plan",
         description="The plan resumes at its next fire time. This request is idempotent.",
-        optional_body="PlanNote",
+        optional_body=PlanNote,
         responses={200: Returns(_PLAN, "Resumed.")},
         error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        plan = plans.resume(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
+        plan = plans.resume(self.principal, plan_id, note=self.body(PlanNote).note, actor=self.actor)
         return self.respond({"plan": visibility.plan(self.principal, plan)})
 
 
@@ -344,14 +397,14 @@ class PlanTrigger(TaskEndpoint):
             "for submitting a task. The idempotency key applies to the plan, regardless of which version is "
             "active."
         ),
-        optional_body="Empty",
+        optional_body=Empty,
         parameters=[IDEMPOTENCY_KEY],
         responses=ACCEPTED_RESPONSES,
         error_statuses=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         key = self.idempotency_key()
-        self.fields()  # Rejects a body with any member, as this operation takes none.
+        self.body(Empty)
         traceparent = self.context.traceparent
         accepted = firing.trigger(self.principal, plan_id, key=key, actor=self.actor, traceparent=traceparent)
         return self.accepted(accepted.receipt, accepted.task)  # the same response as for a submitted task

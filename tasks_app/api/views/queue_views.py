@@ -3,14 +3,18 @@
 The first argument of `respond_with_page` identifies a list, so that its cursors are valid for no other.
 """
 
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, LIMIT, Parameter, Returns, operation
-from tasks_app.api.description.schema_components.common import STATE
-from tasks_app.api.endpoints import Endpoint, revision_of
+from tasks_app.api.description.schema_components.common import (
+    STATE,
+    Empty,
+    Reason,
+)
+from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses import visibility
 from tasks_app.api.responses.documents import key_document, queue_document, statistics_document
 from tasks_app.domain import deletion
@@ -18,12 +22,31 @@ from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.domain.tasks.queries import wait_reasons
 from tasks_app.domain.tenants import queue_holds, queue_keys, queues
-from tasks_app.domain.tenants.queues import QueueSettings
+from tasks_app.domain.tenants.queue_keys import QueueKeyRequest
+from tasks_app.domain.tenants.queues import QueueOptions, QueueRequest, QueueSettings
+from tasks_app.shared.declarations import (
+    Message,
+    Name,
+    Omittable,
+    Revision,
+    doc,
+)
 from tasks_app.states import UNFINISHED, Action, TaskState
-from tasks_app.wire.json_fields import Fields
 from tasks_app.wire.json_schema import page, ref, response_object
 
 _QUEUE: Final = response_object(queue=ref("Queue"))
+
+
+class QueueChange(QueueOptions):
+    revision: Revision
+
+
+class PauseRequest(Message):
+    reason: Omittable[Reason] = None
+
+
+class LiftHoldRequest(Message):
+    key: Annotated[Omittable[Name], doc("Lift the hold of this fairness key instead.")] = None
 
 
 class Queues(Endpoint):
@@ -35,13 +58,13 @@ class Queues(Endpoint):
             "A limit of `null` means unlimited. `weight`, `default_priority` and a `retry_priority` of LOWER are "
             "accepted only in a STRICT namespace."
         ),
-        body="QueueRequest",
+        body=QueueRequest,
         responses={201: Returns(_QUEUE, "The queue was created.", {"Location": "The queue."})},
         error_statuses=[409],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        settings = QueueSettings(name=fields.required_string("name"), **_settings(fields))
+        body = self.body(QueueRequest)
+        settings = QueueSettings(body.name, **body.changes(without="name"))
         queue = queues.create(self.principal, settings, actor=self.actor)
         location = f"/v1/queues/{queue.queue_id}"
         return self.respond({"queue": queue_document(queue)}, status=201, headers={"Location": location})
@@ -80,13 +103,13 @@ class Queue(Endpoint):
             "Set a limit to `null` to remove it. Lowering a limit below current usage blocks new work but does "
             "not affect work that it already admitted."
         ),
-        body="QueueChange",
+        body=QueueChange,
         responses={200: Returns(_QUEUE, "Changed.")},
         error_statuses=[409],
     )
     def patch(self, request: Request, queue_id: str) -> HttpResponse:
-        fields = self.fields()
-        changes, revision = _settings(fields), revision_of(fields)
+        body = self.body(QueueChange)
+        changes, revision = body.changes(without="revision"), int(body.revision)
         queue = queues.change(self.principal, queue_id, changes, revision=revision, actor=self.actor)
         return self.respond({"queue": queue_document(queue)})
 
@@ -113,11 +136,11 @@ class QueuePause(Endpoint):
         action=Action.QUEUES_MANAGE,
         summary="Pause a queue",
         description="The queue still accepts tasks but starts none. This request is idempotent.",
-        optional_body="PauseRequest",
+        optional_body=PauseRequest,
         responses={200: Returns(_QUEUE, "Paused.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
-        queue = queues.pause(self.principal, queue_id, reason=self.fields().string("reason"), actor=self.actor)
+        queue = queues.pause(self.principal, queue_id, reason=self.body(PauseRequest).reason, actor=self.actor)
         return self.respond({"queue": queue_document(queue)})
 
 
@@ -127,11 +150,11 @@ class QueueResume(Endpoint):
         action=Action.QUEUES_MANAGE,
         summary="Resume a queue",
         description="This request is idempotent.",
-        optional_body="Empty",
+        optional_body=Empty,
         responses={200: Returns(_QUEUE, "Resumed.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
-        self.fields()  # Rejects a body with any member, as this operation takes none.
+        self.body(Empty)
         return self.respond({"queue": queue_document(queues.resume(self.principal, queue_id, actor=self.actor))})
 
 
@@ -141,11 +164,11 @@ class QueueLiftHold(Endpoint):
         action=Action.QUEUES_MANAGE,
         summary="Lift the hold of a queue or a fairness key",
         description="Ends a hold that a snoozed task has set, if there is one. Snoozed tasks keep their times.",
-        optional_body="LiftHoldRequest",
+        optional_body=LiftHoldRequest,
         responses={200: Returns(_QUEUE, "Lifted.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
-        queue = queue_holds.lift(self.principal, queue_id, self.fields().string("key"), actor=self.actor)
+        queue = queue_holds.lift(self.principal, queue_id, self.body(LiftHoldRequest).key, actor=self.actor)
         return self.respond({"queue": queue_document(queue)})
 
 
@@ -189,19 +212,19 @@ class QueueKeys(Endpoint):
             "key is resumed only by `paused: false`, or by a request without any setting. The change also affects "
             "tasks that are already queued. This request is idempotent."
         ),
-        body="QueueKeyRequest",
+        body=QueueKeyRequest,
         responses={200: Returns(response_object(key=ref("QueueKey")), "The key after the change.")},
         error_statuses=[409],
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
-        fields = self.fields()
-        given = _settings(fields)
+        body = self.body(QueueKeyRequest)
+        given = body.changes(without="key")
         defaults = KeySettings()._asdict()  # Each omitted setting is reset to this value.
         if given:
             # Changing another setting must not resume a paused key. A request without any setting resets everything,
             # including the pause.
             del defaults["paused"]
-        return self._change(queue_id, fields.required_string("key"), defaults | given)
+        return self._change(queue_id, body.key, defaults | given)
 
     @operation(
         "update_queue_key",
@@ -211,13 +234,13 @@ class QueueKeys(Endpoint):
             "Omitted settings stay unchanged. The change also affects tasks that are already queued. This request is "
             "idempotent."
         ),
-        body="QueueKeyRequest",
+        body=QueueKeyRequest,
         responses={200: Returns(response_object(key=ref("QueueKey")), "The key after the change.")},
         error_statuses=[409],
     )
     def patch(self, request: Request, queue_id: str) -> HttpResponse:
-        fields = self.fields()
-        return self._change(queue_id, fields.required_string("key"), _settings(fields))
+        body = self.body(QueueKeyRequest)
+        return self._change(queue_id, body.key, body.changes(without="key"))
 
     def _change(self, queue_id: str, key: str, changes: dict[str, Any]) -> HttpResponse:
         queue_keys.amend(self.principal, queue_id, key, changes, actor=self.actor)
@@ -238,26 +261,3 @@ class QueueKeys(Endpoint):
             lambda limit, after: keys.page(self.principal, queue_id, limit=limit, after=after, only=only),
             key_document,
         )
-
-
-def _settings(fields: Fields) -> dict[str, Any]:
-    """Returns the settings of a queue or a key that the body has. Only their structure is checked here.
-
-    An omitted setting is absent from the result, while a null one is None, which removes the limit.
-    """
-    settings: dict[str, Any] = {}
-    for name in ("max_unfinished", "max_running", "key_max_running", "default_priority"):
-        if name in fields:
-            settings[name] = None if fields.is_null(name) else fields.integer(name)
-    for name in ("start_rate", "key_start_rate"):
-        if fields.is_null(name):
-            settings[name] = None
-        elif rate := fields.object(name, required=("starts", "per_ms")):
-            settings[name] = rate.required_integer("starts"), rate.required_integer("per_ms")
-    if "weight" in fields:
-        settings["weight"] = fields.integer("weight")
-    if "paused" in fields:
-        settings["paused"] = fields.boolean("paused")
-    if "retry_priority" in fields:
-        settings["retry_priority"] = fields.string("retry_priority")
-    return settings

@@ -4,27 +4,61 @@ A *dead letter* is a FAILED task that nobody has dealt with. To *replay* a task 
 *dismiss* it is to remove it from the dead letters without that.
 """
 
-from typing import Final
+from typing import Annotated, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api.description.openapi import IDEMPOTENCY_KEY, Returns, operation
-from tasks_app.api.endpoints import reason_of, revision_of
+from tasks_app.api.description.schema_components.common import (
+    PolicyPriority,
+    Reason,
+    choices,
+)
 from tasks_app.api.responses.documents import batch_document
-from tasks_app.api.views.cancel_views import name_filter
 from tasks_app.api.views.references import accepts_reference
 from tasks_app.api.views.task_views import ACCEPTED_RESPONSES, TaskEndpoint
 from tasks_app.domain.tasks.controls import bulk_replay, replays
 from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria
 from tasks_app.errors import InvalidArgument
+from tasks_app.shared.declarations import (
+    Id,
+    Message,
+    Name,
+    Omittable,
+    Revision,
+    between,
+    count,
+    doc,
+)
+from tasks_app.shared.task_fields import Delay, QueueChoice
 from tasks_app.states import REPLAYABLE, Action, TaskState
-from tasks_app.wire.json_fields import Fields, read_string
 from tasks_app.wire.json_schema import ref, response_object
 
 TAG: Final = "dead letters"
 _STATES: Final = sorted(state.value for state in REPLAYABLE)
+
+
+class ReplayRequest(Message):
+    priority: Omittable[PolicyPriority] = None
+    delay_ms: Omittable[Delay] = None
+    steps: Annotated[bool, doc("Whether the new task inherits completed steps.")] = True
+
+
+class ReplaySelection(Message):
+    limit: Annotated[int, between(limits.REPLAY_LIMIT_MIN, limits.REPLAY_LIMIT_MAX)]
+    queue: Omittable[QueueChoice] = None
+    queue_id: Omittable[Id] = None
+    states: Annotated[tuple[str, ...], count(1, len(_STATES)), choices(_STATES)] = (TaskState.FAILED.value,)
+    handler: Omittable[str] = None
+    tag: Omittable[Name] = None
+    priority: Omittable[PolicyPriority] = None
+
+
+class DismissRequest(Message):
+    revision: Revision
+    reason: Reason
 
 
 class TaskReplay(TaskEndpoint):
@@ -38,21 +72,21 @@ class TaskReplay(TaskEndpoint):
             "from the dead letters. The new task keeps the priority unless you specify one, and inherits "
             "completed steps unless `steps` is false. A task can be replayed only once."
         ),
-        optional_body="ReplayRequest",
+        optional_body=ReplayRequest,
         parameters=[IDEMPOTENCY_KEY],
         responses=ACCEPTED_RESPONSES,
         error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        key, fields = self.idempotency_key(), self.fields()
+        key, body = self.idempotency_key(), self.body(ReplayRequest)
         receipt = replays.replay(
             self.principal,
             task_id,
             key=key,
-            priority=fields.integer("priority"),
-            delay_ms=fields.integer("delay_ms"),
-            steps=fields.boolean("steps") is not False,  # True if omitted
+            priority=body.priority,
+            delay_ms=body.delay_ms,
+            steps=body.steps,
             actor=self.actor,
             traceparent=self.context.traceparent,
         )
@@ -70,17 +104,24 @@ class TasksReplay(TaskEndpoint):
             "stored with the idempotency key. Repeating the request with that key covers the same tasks, returns "
             "the same receipts, and retries the rejected tasks."
         ),
-        body="ReplaySelection",
+        body=ReplaySelection,
         parameters=[IDEMPOTENCY_KEY],
         responses={200: Returns(ref("ReplayResult"), "One result per selected task, in order.")},
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        key, fields = self.idempotency_key(), self.fields()
-        queue_id = self.queue_id(name_filter(fields, "queue"), fields.identity("queue_id"))
+        key, body = self.idempotency_key(), self.body(ReplaySelection)
+        queue_id = self.queue_id(body.queue, body.queue_id)
         if queue_id is None:
             raise InvalidArgument.field("queue_id", "is required, unless queue is given")
-        criteria = _selection(fields, queue_id)
+        criteria = ReplayCriteria(
+            queue_id=queue_id,
+            states=frozenset(map(TaskState, body.states)),
+            handler=body.handler,
+            tag=body.tag,
+            limit=body.limit,
+            priority=body.priority,
+        )
         # `is_over()` becomes true when the request's time is up or its client has disconnected.
         with self.batch_budget() as is_over:
             items = bulk_replay.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
@@ -95,29 +136,12 @@ class TaskDismiss(TaskEndpoint):
         tag=TAG,
         summary="Dismiss a failed task from the dead letters",
         description="This request is idempotent.",
-        body="DismissRequest",
+        body=DismissRequest,
         responses={200: Returns(response_object(task=ref("Task")), "Dismissed.")},
         error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        fields = self.fields()
-        revision, reason = revision_of(fields), reason_of(fields) or ""
-        replays.dismiss(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
+        body = self.body(DismissRequest)
+        replays.dismiss(self.principal, task_id, revision=int(body.revision), reason=body.reason, actor=self.actor)
         return self.respond_with_task(task_id)
-
-
-def _selection(fields: Fields, queue_id: str) -> ReplayCriteria:
-    """Reads which tasks to replay. It checks the structure; the domain checks the values."""
-    nodes = fields.elements("states", at_least=1, at_most=len(_STATES))
-    states = [TaskState.FAILED.value] if nodes is None else [read_string(node) for node in nodes]
-    if not set(states) <= set(_STATES):
-        raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
-    return ReplayCriteria(
-        queue_id=queue_id,
-        states=frozenset(map(TaskState, states)),
-        handler=fields.string("handler"),
-        tag=name_filter(fields, "tag", length_max=limits.NAME_LENGTH_MAX),
-        limit=fields.required_integer("limit"),
-        priority=fields.integer("priority"),
-    )

@@ -6,14 +6,14 @@ the view:
 
     self.principal   the caller's credential, which has the action that the operation requires
     self.query       the query string, in which only the declared parameters are allowed
-    self.document    the JSON body; `self.fields()` also checks its field names against the declared schema
+    self.document    the JSON body; `self.body(X)` checks it against the declaration `X`, and returns it as one
     self.http        Django's `HttpRequest`, for headers
 
 `request.data` and a serializer would lose what Orbit needs. A payload is stored exactly as it was sent, and ordinary
 parsing turns `1.10` into `1.1`. It also hides duplicate keys, and a serializer ignores unknown fields and converts
 types, all of which Orbit refuses. `docs/internals/decisions/strict-json.md` has the reasons.
 
-A serializer's three jobs are done elsewhere. `rules/submission_request.py` validates a submitted task, `documents.py`
+A serializer's three jobs are done elsewhere. The declarations validate requests, `documents.py`
 builds the responses, and `@operation` describes each method in the OpenAPI document.
 """
 
@@ -22,10 +22,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, replace
 from functools import partial
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from django.conf import settings
 from django.http import HttpResponse
+from msgspec import Raw
 from rest_framework.request import Request
 
 from tasks_app import limits
@@ -39,8 +40,12 @@ from tasks_app.api.description.openapi import (
     Returns,
     operation,
 )
-from tasks_app.api.description.schema_components.common import PRIORITY, STATE
-from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
+from tasks_app.api.description.schema_components.common import (
+    PRIORITY,
+    STATE,
+    Reason,
+)
+from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.requests import long_polling
 from tasks_app.api.requests.context import CLIENT_GONE, header_once, header_values
 from tasks_app.api.requests.query import Query
@@ -67,14 +72,23 @@ from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import children, signals, steps, trees
 from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
 from tasks_app.domain.tenants import queues
-from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
+from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.rules.submission_request import BatchRequest, SubmitRequest, digest, read_batch, read_task
+from tasks_app.shared.declarations import (
+    Fault,
+    Message,
+    Omittable,
+    Revision,
+    choice,
+    doc,
+    length,
+    printable,
+    size,
+)
+from tasks_app.shared.decoding import text_of
 from tasks_app.shared.task_fields import TaskRequest
 from tasks_app.states import WAITING, Action, TaskState
-from tasks_app.wire.json_fields import Fields
 from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
-from tasks_app.wire.printable import printable_fault
-from tasks_app.wire.strict_json import JsonNode
 from tasks_app.wire.trace_context import read_item_traceparents
 
 _REVISION_MAX: Final = 2**63 - 1
@@ -378,6 +392,12 @@ class TaskAttempts(Endpoint):
         )
 
 
+class CancelRequest(Message):
+    revision: Revision
+    reason: Omittable[Reason] = None
+    children: Annotated[bool, doc("Whether to also cancel unfinished descendants. Always applies to a flow.")] = False
+
+
 class TaskCancel(TaskEndpoint):
     """Cancels a task, and its descendants if the caller asks for that or the task is a flow."""
 
@@ -391,20 +411,24 @@ class TaskCancel(TaskEndpoint):
             "canceled. If the task was replayed, its latest replay is canceled. "
             "You can safely repeat this request."
         ),
-        body="CancelRequest",
+        body=CancelRequest,
         responses={200: Returns(ref("Canceled"), "The task was canceled, or cancellation was requested.")},
         error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        fields = self.fields()
-        scope = Scope.CHILDREN if fields.boolean("children") else Scope.TASK
-        revision, reason = revision_of(fields), reason_of(fields)
-        done = trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason, scope, revision))
+        body = self.body(CancelRequest)
+        scope = Scope.CHILDREN if body.children else Scope.TASK
+        done = trees.cancel_task(self.principal, task_id, Cancel(self.actor, body.reason, scope, int(body.revision)))
         # A flow is a task that only coordinates its children. They are canceled with it, whatever the scope.
         if scope is Scope.TASK and not children.is_flow(self.principal.namespace_id, task_id):
             return self.respond_with_task(task_id)
         return self.respond_with_task(task_id, children_canceled=done.descendants, refused=done.refused_ids)
+
+
+class SignalRequest(Message):
+    name: Annotated[str, printable(limits.SIGNAL_NAME_LENGTH_MAX)]
+    payload: Annotated[Omittable[Raw], size(limits.SIGNAL_PAYLOAD_BYTES_MAX)] = None
 
 
 class TaskSignal(TaskEndpoint):
@@ -419,20 +443,59 @@ class TaskSignal(TaskEndpoint):
             "for it. A task can receive each signal name once. Repeating the request with the same idempotency "
             "key returns the same response."
         ),
-        body="SignalRequest",
+        body=SignalRequest,
         parameters=[IDEMPOTENCY_KEY],
         responses={200: Returns(_TASK, "Recorded.")},
         error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        key, fields = self.idempotency_key(), self.fields()
-        name = fields.required_string("name")
-        if reason := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
-            raise InvalidArgument.field("name", reason)
-        text = _bounded(fields.node_of("payload"), limits.SIGNAL_PAYLOAD_BYTES_MAX) or "null"
-        signals.signal(self.principal, task_id, name, text, key=key, actor=self.actor)
+        key, body = self.idempotency_key(), self.body(SignalRequest)
+        signals.signal(self.principal, task_id, body.name, text_of(body.payload) or "null", key=key, actor=self.actor)
         return self.respond_with_task(task_id)
+
+
+_Result = Annotated[Omittable[Raw], size(limits.RESULT_BYTES_MAX)]
+
+
+class ReconciledError(Message):
+    code: Annotated[str, length(1, limits.ERROR_CODE_LENGTH_MAX)]
+    message: Annotated[str, length(0, limits.ERROR_MESSAGE_LENGTH_MAX)]
+    details: Annotated[Omittable[Raw], size(limits.ERROR_DETAILS_BYTES_MAX)] = None
+
+
+class ReconciledStep(Message):
+    name: str
+    result: _Result = None
+
+
+class ReconcileRequest(Message):
+    revision: Revision
+    decision: Annotated[str, choice(decision.value for decision in Decision)]
+    reason: Reason
+    result: _Result = None
+    error: Omittable[ReconciledError] = None
+    step: Annotated[
+        Omittable[ReconciledStep],
+        doc("The open step that completed. Required with CONTINUE and not allowed otherwise."),
+    ] = None
+
+    def conflicts(self) -> Iterator[Fault]:
+        for name, owner in (("result", Decision.SUCCEEDED), ("error", Decision.FAILED), ("step", Decision.CONTINUE)):
+            if getattr(self, name) is not None and self.decision != owner.value:
+                yield Fault(name, f"is allowed only with the decision {owner.value}")
+        if self.step is None and self.decision == Decision.CONTINUE.value:
+            yield Fault("step", f"is required with the decision {self.decision}")
+
+    def verdict(self) -> reconciliation.Verdict:
+        error, step = self.error, self.step
+        return reconciliation.Verdict(
+            decision=Decision(self.decision),
+            reason=self.reason,
+            result=text_of(self.result if step is None else step.result),  # With a step, the task has no result yet.
+            error=None if error is None else (error.code, error.message, text_of(error.details)),
+            step=None if step is None else step.name,
+        )
 
 
 class TaskReconcile(TaskEndpoint):
@@ -448,15 +511,14 @@ class TaskReconcile(TaskEndpoint):
             "regardless of its retry mode and discards any open step. CONTINUE records the open step as "
             "completed, with `step.result` as its result. After a cancel request, both make the task CANCELED."
         ),
-        body="ReconcileRequest",
+        body=ReconcileRequest,
         responses={200: Returns(_TASK, "The task was reconciled.")},
         error_statuses=[409],
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        fields = self.fields()
-        verdict = _verdict(fields)
-        reconciliation.reconcile(self.principal, task_id, verdict, revision=revision_of(fields), actor=self.actor)
+        body = self.body(ReconcileRequest)
+        reconciliation.reconcile(self.principal, task_id, body.verdict(), revision=int(body.revision), actor=self.actor)
         return self.respond_with_task(task_id)
 
 
@@ -485,49 +547,3 @@ def _filter(query: Query, queue_id: str | None) -> TaskFilter:
 def _list_binding(namespace_id: str, filters: TaskFilter) -> list[object]:
     """Returns the values that the task list's cursors are signed for, which ties them to these filters."""
     return ["tasks", namespace_id, *astuple(replace(filters, with_results=False))]
-
-
-def _verdict(fields: Fields) -> reconciliation.Verdict:
-    """Parses the decision about an UNKNOWN task, and its fields. Rejects fields that belong to other decisions."""
-    text, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
-    if text not in allowed:
-        raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)
-    decision = Decision(text)
-    for name, owner in (("result", Decision.SUCCEEDED), ("error", Decision.FAILED)):
-        if name in fields and decision is not owner:
-            raise InvalidArgument.field(name, f"is allowed only with the decision {owner.value}")
-    reason = reason_of(fields) or ""
-    result, step = fields.node_of("result"), None
-    if decision is Decision.CONTINUE:
-        step_fields = fields.object("step", required=("name",), optional=("result",))
-        if step_fields is None:
-            raise InvalidArgument.field("step", f"is required with the decision {decision.value}")
-        # The task continues, so the verdict's `result` is the result of the step.
-        step, result = step_fields.required_string("name"), step_fields.node_of("result")
-    elif "step" in fields:
-        raise InvalidArgument.field("step", f"is allowed only with the decision {Decision.CONTINUE.value}")
-    return reconciliation.Verdict(
-        decision=decision,
-        reason=reason,
-        result=_bounded(result, limits.RESULT_BYTES_MAX),
-        error=_error(fields.object("error", required=("code", "message"), optional=("details",))),
-        step=step,
-    )
-
-
-def _error(fields: Fields | None) -> tuple[str, str, str | None] | None:
-    """Validates the error of a FAILED decision, and returns its code, message and details."""
-    if fields is None:
-        return None
-    code, message = fields.required_string("code"), fields.required_string("message")
-    require_length(fields.path("code"), code, 1, limits.ERROR_CODE_LENGTH_MAX)
-    require_length(fields.path("message"), message, 0, limits.ERROR_MESSAGE_LENGTH_MAX)
-    return code, message, _bounded(fields.node_of("details"), limits.ERROR_DETAILS_BYTES_MAX)
-
-
-def _bounded(node: JsonNode | None, bytes_max: int) -> str | None:
-    """Returns the JSON text of a field as it was sent. Raises PayloadTooLarge if it exceeds `bytes_max`."""
-    if node is not None and len(node.raw.encode("utf-8")) > bytes_max:
-        detail = {"field": node.path, "reason": f"must be at most {bytes_max} bytes as sent", "limit": bytes_max}
-        raise PayloadTooLarge(f"{node.path}: {detail['reason']}", details=[detail])
-    return None if node is None else node.raw

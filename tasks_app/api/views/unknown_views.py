@@ -1,24 +1,35 @@
 """Views that list UNKNOWN tasks with their incidents, and reconcile many of them."""
 
 import time
+from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import Annotated, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import CURSOR, LIMIT, QUEUE_FILTER, Parameter, Returns, operation
-from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
+from tasks_app.api.description.schema_components.common import (
+    Reason,
+)
+from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.responses.documents import Document
 from tasks_app.domain.tasks.controls import bulk_actions
 from tasks_app.domain.tasks.unknown import bulk_reconciliation, incidents
 from tasks_app.domain.tasks.unknown.incidents import UnknownTask
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants import queues
-from tasks_app.errors import InvalidArgument, OrbitError
+from tasks_app.errors import OrbitError
 from tasks_app.instants import format_rfc3339
+from tasks_app.shared.declarations import (
+    Fault,
+    Id,
+    Message,
+    Revision,
+    choice,
+    count,
+)
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import Fields, read_object
 from tasks_app.wire.json_schema import STRING, page, ref
 
 WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done
@@ -66,6 +77,23 @@ class UnknownTasks(Endpoint):
         return self.respond_with_page(binding, read, _document)
 
 
+class SeenTask(Message):
+    task_id: Id
+    revision: Revision
+
+
+class ReconcileSelection(Message):
+    tasks: Annotated[list[SeenTask], count(1, bulk_reconciliation.REQUEST_TASKS_MAX)]
+    decision: Annotated[str, choice(decision.value for decision in bulk_reconciliation.DECISIONS)]
+    reason: Reason
+
+    def conflicts(self) -> Iterator[Fault]:
+        task_ids = [task.task_id for task in self.tasks]
+        for index, task_id in enumerate(task_ids):
+            if task_ids.index(task_id) < index:
+                yield Fault(f"tasks[{index}].task_id", "must not repeat an earlier task")
+
+
 class TasksReconcile(Endpoint):
     @operation(
         "reconcile_tasks",
@@ -76,13 +104,14 @@ class TasksReconcile(Endpoint):
             "A task is skipped if its revision has changed. SUCCEEDED skips a task with an open step, and RETRY "
             "never restarts a task whose cancellation was requested. Send the tasks in `remaining` again."
         ),
-        body="ReconcileSelection",
+        body=ReconcileSelection,
         responses={200: Returns(ref("ReconcileResult"), "What happened to each task.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        revisions, decision, reason = _revisions(fields), _decision(fields), reason_of(fields) or ""
-        verb, ends_at = bulk_actions.Reconcile(self.actor, reason, decision), time.monotonic() + WORK_SECONDS
+        body = self.body(ReconcileSelection)
+        revisions = {task.task_id: int(task.revision) for task in body.tasks}
+        verb = bulk_actions.Reconcile(self.actor, body.reason, Decision(body.decision))
+        ends_at = time.monotonic() + WORK_SECONDS
         report = bulk_actions.run(self.principal, verb, revisions, is_over=lambda: time.monotonic() >= ends_at)
         results = report.complete().results
         resolved = [task_id for task_id, result in results.items() if result is None]
@@ -93,25 +122,6 @@ class TasksReconcile(Endpoint):
         ]
         remaining = list(revisions)[len(results) :]
         return self.respond({"resolved": resolved, "skipped": skipped, "remaining": remaining})
-
-
-def _revisions(fields: Fields) -> dict[str, int]:
-    """Returns the revision that the caller last saw of each task, by task ID and in the order of the request."""
-    revisions: dict[str, int] = {}
-    for node in fields.required_elements("tasks", at_least=1, at_most=bulk_reconciliation.REQUEST_TASKS_MAX):
-        task = read_object(node, required=("task_id", "revision"))
-        task_id = task.required_identity("task_id")
-        if task_id in revisions:
-            raise InvalidArgument.field(task.path("task_id"), "must not repeat an earlier task")
-        revisions[task_id] = revision_of(task)
-    return revisions
-
-
-def _decision(fields: Fields) -> Decision:
-    text, allowed = fields.required_string("decision"), [decision.value for decision in bulk_reconciliation.DECISIONS]
-    if text not in allowed:
-        raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)
-    return Decision(text)
 
 
 def _document(task: UnknownTask) -> Document:

@@ -5,22 +5,33 @@ values.
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, Self
+from typing import Annotated, Final, Self
 
-from msgspec import structs
+from msgspec import Meta, structs
 
+from tasks_app import limits
 from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Misfire, Overlap, Schedule, Timing
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
 from tasks_app.rules.submission_request import SubmitRequest, request_of, semantic_fault, time_fault
-from tasks_app.shared.declarations import child_path, part_of
+from tasks_app.shared.declarations import (
+    Fault,
+    Message,
+    Omittable,
+    between,
+    child_path,
+    choice,
+    doc,
+    part_of,
+    value_faults,
+)
 from tasks_app.shared.task_fields import TaskRequest
 from tasks_app.states import Policy
-from tasks_app.wire.json_fields import Faults, read_object, read_structure
+from tasks_app.wire.json_fields import error_of, read_structure
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
 # The members of a submission that are refused as unknown in a plan's task. `available_at` and `debounce` would set the
@@ -38,6 +49,39 @@ TASK_MEMBERS_UNKNOWN: Final = (
 PlanTask: Final = part_of(
     TaskRequest, "PlanTask", [name for name in TaskRequest.__struct_fields__ if name not in TASK_MEMBERS_UNKNOWN]
 )
+
+
+class PlanSchedule(Message):
+    # `Cron` and `Interval` check these values.
+    cron: Annotated[
+        Omittable[str],
+        Meta(extra_json_schema={"minLength": len("@daily"), "maxLength": limits.CRON_LENGTH_MAX}),
+        doc("A five-field cron expression or a shortcut such as @daily, evaluated in `timezone`."),
+    ] = None
+    timezone: Annotated[Omittable[str], doc("A time zone name, such as Europe/Berlin or UTC. Only with `cron`.")] = None
+    interval_ms: Annotated[
+        Omittable[int],
+        Meta(extra_json_schema={"minimum": limits.PLAN_INTERVAL_MS_MIN, "maximum": limits.PLAN_INTERVAL_MS_MAX}),
+        doc("In place of `cron` and `timezone`: the interval, measured from the activation of the version."),
+    ] = None
+
+
+class _Rules(Message, kw_only=True):
+    misfire: Annotated[
+        str, choice(Misfire), doc("How to handle fire times that are processed more than 5 seconds late.")
+    ]
+    # It has no effect unless `misfire` is CATCH_UP. It is accepted anyway, because callers send defaults.
+    catch_up_limit: Annotated[
+        Omittable[int],
+        between(1, CATCH_UP_LIMIT_MAX),
+        doc(f"With CATCH_UP, how many of the most recent missed times to fire. Defaults to {CATCH_UP_LIMIT_DEFAULT}."),
+    ] = None
+    overlap: Annotated[str, choice(Overlap), doc("How to handle a fire time while a task of the plan is unfinished.")]
+
+
+class Definition(_Rules):
+    schedule: PlanSchedule
+    task: PlanTask  # type: ignore[valid-type]
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,21 +118,17 @@ class PlanDefinition:
 
 def read_definition(node: JsonNode) -> PlanDefinition:
     """Parses the definition at `node`. Raises InvalidArgument if its structure is invalid."""
-    fields = read_object(node, required=("schedule", "misfire", "overlap", "task"), optional=("catch_up_limit",))
-    schedule = read_object(fields.required_node("schedule"), optional=("cron", "timezone", "interval_ms"))
-    if schedule.names() not in ({"cron", "timezone"}, {"interval_ms"}):
-        raise InvalidArgument.field(fields.path("schedule"), "must have cron and timezone, or interval_ms")
-    task = fields.required_node("task")
+    sent = read_structure(node, Definition)
+    if set(node.plain["schedule"]) not in ({"cron", "timezone"}, {"interval_ms"}):
+        raise InvalidArgument.field(child_path(node.path, "schedule"), "must have cron and timezone, or interval_ms")
     return PlanDefinition(
         raw=node.raw,
         path=node.path,
-        cron=schedule.string("cron"),
-        timezone=schedule.string("timezone"),
-        interval_ms=schedule.integer("interval_ms"),
-        misfire=fields.required_string("misfire"),
-        catch_up_limit=fields.integer("catch_up_limit"),
-        overlap=fields.required_string("overlap"),
-        task=request_of(read_structure(task, PlanTask), task.path, task.plain),
+        **structs.asdict(sent.schedule),
+        misfire=sent.misfire,
+        catch_up_limit=sent.catch_up_limit,
+        overlap=sent.overlap,
+        task=request_of(sent.task, child_path(node.path, "task"), node.plain["task"]),
     )
 
 
@@ -128,23 +168,17 @@ def _object_text(members: Mapping[str, str | None]) -> str:
 
 def check_definition(definition: PlanDefinition, policy: Policy) -> None:
     """Raises InvalidArgument or PayloadTooLarge for values that a namespace of that policy does not allow."""
-    faults = Faults(definition.path)  # collects invalid fields; `refusal()` makes one error of them, or None
-    _check_schedule(definition, faults.inside("schedule"))
-    for name, value, known in (("misfire", definition.misfire, Misfire), ("overlap", definition.overlap, Overlap)):
-        choices = [member.value for member in known]
-        if value not in choices:
-            faults.add(name, f"must be one of {', '.join(choices)}", allowed=choices)
-    # `catch_up_limit` has no effect unless `misfire` is CATCH_UP. It is accepted anyway, because callers send defaults.
-    faults.range("catch_up_limit", definition.catch_up_limit, 1, CATCH_UP_LIMIT_MAX)
+    rules = _Rules(misfire=definition.misfire, catch_up_limit=definition.catch_up_limit, overlap=definition.overlap)
+    faults = [*_schedule_faults(definition), *value_faults(rules, definition.path)]
     # `semantic_fault` checks the task's values, and `time_fault` its delay and expiry. In a plan, those two count from
     # the task's acceptance, so it does not matter when that is.
     accepted_at = 0
-    fault = faults.refusal() or semantic_fault(definition.task, policy) or time_fault(definition.task, accepted_at)
+    fault = error_of(faults) or semantic_fault(definition.task, policy) or time_fault(definition.task, accepted_at)
     if fault:
         raise fault
 
 
-def _check_schedule(definition: PlanDefinition, faults: Faults) -> None:
+def _schedule_faults(definition: PlanDefinition) -> Iterator[Fault]:
     # Validate the expression and the time zone separately, so that both errors are reported.
     builders: dict[str, Callable[[], Schedule]] = {
         "cron": lambda: Cron(definition.cron or "", "UTC"),
@@ -156,4 +190,4 @@ def _check_schedule(definition: PlanDefinition, faults: Faults) -> None:
         try:
             build()
         except BadSchedule as error:
-            faults.add(name, str(error))
+            yield Fault(f"schedule.{name}", str(error)).at(definition.path)

@@ -5,7 +5,9 @@ expires. The rows of keys without exceptions have an `expires_at`.
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import UNSET, UnsetType
 
 from tasks_app import limits
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
@@ -15,12 +17,25 @@ from tasks_app.domain.fairness import key_settings
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.domain.tenants.queues import Limit, Settings, StartRate
 from tasks_app.errors import limit_reached, require_length
 from tasks_app.models import FairnessKey
 from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.shared.declarations import Name, between, doc, value_faults
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import Faults
-from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.json_fields import error_of
+
+KeyWeight = Annotated[
+    int, between(limits.KEY_WEIGHT_MIN, limits.KEY_WEIGHT_MAX), doc("The key's share of the slots. Defaults to 1.")
+]
+
+
+class QueueKeyRequest(Settings):
+    key: Name
+    weight: KeyWeight | UnsetType = UNSET
+    max_running: Annotated[Limit | None | UnsetType, doc("If null, the queue's `key_max_running` applies.")] = UNSET
+    start_rate: Annotated[StartRate | None | UnsetType, doc("If null, the queue's `key_start_rate` applies.")] = UNSET
+    paused: bool | UnsetType = UNSET
 
 
 def amend(
@@ -37,9 +52,8 @@ def amend(
     Raises InvalidArgument, NotFound, PermissionDenied, and FailedPrecondition at the limit of keys with exceptions.
     """
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
-    # `refusal()` returns one InvalidArgument with all the faults, or None if there are none.
-    if refusal := _faults_of(key, changes).refusal():
-        raise refusal
+    if error := error_of(value_faults(QueueKeyRequest.of({"key": key, **changes}))):
+        raise error
 
     def run(tx: Tx) -> None:
         caller = authorize(tx, principal, Action.QUEUES_MANAGE)
@@ -66,13 +80,3 @@ def amend(
         tx.after_commit(lambda: publish(hint))
 
     run_idempotent_transaction(run)
-
-
-def _faults_of(key: str, changes: Mapping[str, Any]) -> Faults:
-    faults = Faults()
-    if reason := printable_fault(key, length_max=limits.NAME_LENGTH_MAX):
-        faults.add("key", reason)
-    faults.range("weight", changes.get("weight"), limits.KEY_WEIGHT_MIN, limits.KEY_WEIGHT_MAX)
-    faults.range("max_running", changes.get("max_running"), 0, limits.QUOTA_MAX)
-    queues.check_start_rate(changes.get("start_rate"), faults.inside("start_rate"))
-    return faults

@@ -1,6 +1,6 @@
 """Creates, changes, pauses, resumes and reads queues. Their counters belong to `quotas.py`.
 
-Settings are validated by `_faults_of`, which collects all invalid values so that one error can report them. Every
+Settings are validated by `_check`, which collects all invalid values so that one error can report them. Every
 change of an existing queue then ends in `_write`, which also audits it and wakes the claims.
 
 A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the same name revives that row.
@@ -8,10 +8,11 @@ A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the 
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Annotated, Any, Final, Self
 
 from django.db.models import F, Q
-from msgspec.structs import replace
+from msgspec import UNSET, UnsetType
+from msgspec.structs import asdict, astuple, replace
 
 from tasks_app import ids, limits
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
@@ -35,16 +36,55 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import FairnessKey, Namespace, Queue
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.shared.declarations import Fault, Message, Name, between, choice, doc, value_faults
+from tasks_app.shared.task_fields import Priority
 from tasks_app.states import Action, Policy, RetryPriority
-from tasks_app.wire.json_fields import Faults
-from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.json_fields import error_of
 
 KEY_LIMITS: Final = ("key_max_running", "key_start_rate")  # they apply to each fairness key separately
-QUEUE_SETTINGS: Final = (
-    *("max_unfinished", "max_running", "start_rate"),
-    *KEY_LIMITS,
-    *("weight", "default_priority", "retry_priority"),
-)
+Limit = Annotated[int, between(0, limits.QUOTA_MAX)]
+Weight = Annotated[int, between(limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX)]
+RetryPriorityName = Annotated[str, choice(RetryPriority.values), doc("Whether each retry lowers the task's priority.")]
+
+
+class StartRate(Message):
+    starts: Annotated[int, between(1, limits.START_RATE_STARTS_MAX)]
+    per_ms: Annotated[int, between(1, limits.START_RATE_PER_MS_MAX)]
+
+
+class Settings(Message):
+    """Settings of which a request gives some. An omitted one is UNSET, because `null` removes a limit."""
+
+    @classmethod
+    def of(cls, changes: Mapping[str, Any]) -> Self:
+        return cls(
+            **{name: StartRate(*value) if isinstance(value, tuple) else value for name, value in changes.items()}
+        )
+
+    def changes(self, *, without: str) -> dict[str, Any]:
+        """Returns the given settings by name, except the member `without`. A start rate is (starts, per_ms)."""
+        given = {name: value for name, value in asdict(self).items() if value is not UNSET and name != without}
+        return {name: astuple(value) if isinstance(value, StartRate) else value for name, value in given.items()}
+
+
+class QueueOptions(Settings, kw_only=True):
+    max_unfinished: Limit | None | UnsetType = UNSET
+    max_running: Limit | None | UnsetType = UNSET
+    start_rate: StartRate | None | UnsetType = UNSET
+    key_max_running: Annotated[
+        Limit | None | UnsetType, doc("The most reserved and running tasks of each fairness key.")
+    ] = UNSET
+    key_start_rate: Annotated[StartRate | None | UnsetType, doc("The start rate of each fairness key.")] = UNSET
+    weight: Weight | UnsetType = UNSET
+    default_priority: Priority | None | UnsetType = UNSET
+    retry_priority: RetryPriorityName | UnsetType = UNSET
+
+
+class QueueRequest(QueueOptions):
+    name: Name
+
+
+QUEUE_SETTINGS: Final = QueueOptions.__struct_fields__
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,11 +133,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
     """
     namespace = Namespace.objects.get(namespace_id=namespace_id)
     values = {name: getattr(settings, name) for name in QUEUE_SETTINGS}
-    faults = _faults_of(values, Policy(namespace.policy))
-    if name_fault := printable_fault(settings.name, length_max=limits.NAME_LENGTH_MAX):
-        faults.found.insert(0, {"field": "name", "reason": name_fault})
-    if refusal := faults.refusal():
-        raise refusal
+    _check(QueueRequest.of({"name": settings.name, **values}), Policy(namespace.policy))
     data = {"name": settings.name, **values}
     named = Queue.objects.filter(namespace=namespace, name=settings.name)
     if namesake := named.first():
@@ -128,8 +164,7 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
 
     Raises InvalidArgument, NotFound, PermissionDenied, and RevisionConflict if the queue has changed since `revision`.
     """
-    if refusal := _faults_of(changes, principal.policy).refusal():
-        raise refusal
+    _check(QueueOptions.of(changes), principal.policy)
 
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
@@ -235,33 +270,16 @@ def _columns(settings: Mapping[str, Any], budget: StartBudget | None, now_us: in
     return columns
 
 
-def check_start_rate(rate: tuple[int, int] | None, faults: Faults) -> None:
-    """Adds the faults of a (starts, per_ms) pair."""
-    if rate is not None:
-        starts, per_ms = rate
-        faults.range("starts", starts, 1, limits.START_RATE_STARTS_MAX)
-        faults.range("per_ms", per_ms, 1, limits.START_RATE_PER_MS_MAX)
-
-
-def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
-    """Every rule that the given settings break in a namespace of that policy."""
-    faults = Faults()
-    for name in ("max_unfinished", "max_running", "key_max_running"):
-        faults.range(name, changes.get(name), 0, limits.QUOTA_MAX)
-    for name in ("start_rate", "key_start_rate"):
-        check_start_rate(changes.get(name), faults.inside(name))
-    faults.range("weight", changes.get("weight"), limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX)
-    lowest, highest = limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX
-    faults.range("default_priority", changes.get("default_priority"), lowest, highest)
-    if changes.get("retry_priority", RetryPriority.KEEP) not in RetryPriority.values:
-        faults.add("retry_priority", "must be KEEP or LOWER", allowed=RetryPriority.values)
+def _check(options: QueueOptions, policy: Policy) -> None:
+    """Raises one InvalidArgument with every rule that the settings break in a namespace of that policy."""
+    faults = value_faults(options)
     # A namespace's priority policy is STRICT or AGED. Under AGED, these settings must keep their defaults.
-    if policy == Policy.AGED and not faults.found:
+    if policy == Policy.AGED and not faults:
         defaults = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
-        for name, default in defaults.items():
-            if changes.get(name, default) != default:
-                faults.add(name, "is allowed only in a STRICT namespace")
-    return faults
+        changed = [name for name, default in defaults.items() if getattr(options, name) not in (UNSET, default)]
+        faults = [Fault(name, "is allowed only in a STRICT namespace") for name in changed]
+    if error := error_of(faults):
+        raise error
 
 
 def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:

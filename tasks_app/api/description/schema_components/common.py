@@ -1,24 +1,28 @@
 """Schemas of errors, and of the values that several resources use.
 
-The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
+The first argument of `response_object` lists the *optional* members.
 `ref(name)` refers to a schema by its name in this package.
 """
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Meta
 
 from tasks_app import limits
 from tasks_app.api.responses.errors import STATUS
+from tasks_app.instants import parse_rfc3339
+from tasks_app.shared.declarations import Fault, Message, length, printable, rule
 from tasks_app.states import TaskState
 from tasks_app.wire.json_schema import (
     INTEGER,
     STRING,
     Schema,
     array_of,
+    declared,
     integer,
     one_of,
     ref,
-    request_object,
     response_object,
     text,
 )
@@ -34,8 +38,39 @@ COUNT: Final[Schema] = {**INTEGER, "minimum": 0}
 POSITIVE: Final[Schema] = {**INTEGER, "minimum": 1}
 REASON: Final[Schema] = text(1, limits.REASON_LENGTH_MAX)
 
+
+def _timestamp_fault(text: str) -> Fault | None:
+    try:
+        parse_rfc3339(text)
+    except ValueError as error:
+        return Fault("", str(error))
+    return None
+
+
+def instant_of(timestamp: str | None) -> int | None:
+    """Returns a `Timestamp` as microseconds since the epoch."""
+    return None if timestamp is None else parse_rfc3339(timestamp)
+
+
+def choices(allowed: list[str]) -> Meta:
+    """The rule for an array of these words."""
+    fault = Fault("", f"must contain only {', '.join(allowed)}", {"allowed": allowed})
+    return rule(lambda words: None if set(words) <= set(allowed) else fault, items=one_of(allowed))
+
+
+# The types of members that several requests have.
+Timestamp = Annotated[str, rule(_timestamp_fault, format="date-time")]
+Reason = Annotated[str, length(1, limits.REASON_LENGTH_MAX)]
+Filter = Annotated[str, printable(2048)]  # a name to look for; one that is too long to exist matches nothing
+PolicyPriority = Annotated[int, Meta(extra_json_schema=PRIORITY)]  # The domain checks the range of the policy.
+
+
+class Empty(Message):
+    pass
+
+
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    "Empty": request_object(),
+    **declared(Empty),
     "ApiError": response_object(
         ["retry_after_ms", "details"],
         # The keys of `STATUS` are the error codes. BATCH_STOPPED has no HTTP status, as only a batch's item has it.

@@ -13,10 +13,7 @@ that has begun and has no recorded outcome.
 from collections.abc import Mapping
 from typing import Final
 
-from tasks_app import limits
-from tasks_app.api.description.schema_components.common import ANY, COUNT, PRIORITY, REASON
-from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
-from tasks_app.domain.tasks.unknown import bulk_reconciliation
+from tasks_app.api.description.schema_components.common import COUNT, REASON
 from tasks_app.domain.tasks.unknown.incidents import Cause
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.shared.outbox.tree_cancels import SCOPES
@@ -31,7 +28,6 @@ from tasks_app.wire.json_schema import (
     ref,
     request_object,
     response_object,
-    text,
 )
 
 _REFUSED: Final = described(
@@ -40,21 +36,6 @@ _REFUSED: Final = described(
 _REQUIRE_UNFINISHED: Final = described(BOOLEAN, "Whether to refuse the cancel if the whole tree has ended without one.")
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    "CancelRequest": request_object(
-        ["revision"],
-        revision=ref("Revision"),
-        reason=REASON,
-        children=described(
-            BOOLEAN, "Whether to also cancel unfinished descendants. Defaults to false. Always applies to a flow."
-        ),
-    ),
-    "CancelTreeRequest": request_object(
-        reason=REASON,
-        revision=described(ref("Revision"), "If it is given, the task must have it, and must not have ended."),
-        require_unfinished=_REQUIRE_UNFINISHED,
-        call=described(ref("Id"), "The reference of a call that joined the task, if only that call is canceled."),
-        tag=described(ref("Name"), "Spares a debounced or unique task that a call without this tag wants."),
-    ),
     "Canceled": response_object(
         ["children_canceled", "refused"],
         task=ref("Task"),
@@ -64,27 +45,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "minimum": 0,
             "description": "Present if the cancel covers descendants.",
         },
-    ),
-    "CancelSelection": request_object(
-        queue=ref("Name"),
-        queue_id=ref("Id"),
-        states={**array_of(one_of(sorted(map(str, CANCELABLE)))), "minItems": 1, "maxItems": len(CANCELABLE)},
-        handler=STRING,
-        priority=PRIORITY,
-        resource_key=STRING,
-        fairness_key=ref("Name"),
-        tag=ref("Name"),
-        created_from={"type": "string", "format": "date-time"},
-        created_to={"type": "string", "format": "date-time"},
-        parent_task_id=ref("Id"),
-        all=described(BOOLEAN, "Must be true if no filter is given."),
-        children=described(BOOLEAN, "Whether to also cancel unfinished descendants. Always applies to a flow."),
-        tree=described(
-            BOOLEAN, "Like `children`, but also covers their replays and children that are submitted later."
-        ),
-        reason=REASON,
-        dry_run=described(BOOLEAN, "Whether to only count the tasks, in `matched`."),
-        cursor=described(STRING, "The `next_cursor` of the previous response."),
     ),
     # A cancel can cause `on_failure` and `on_settled` tasks. Repeating the cancel spares them, and they are `skipped`.
     "CancelResult": response_object(
@@ -96,21 +56,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         children_canceled=described(COUNT, "Descendants that were canceled or asked to stop."),
         created_to=ref("Instant"),
         next_cursor=nullable(STRING),
-    ),
-    # "Run now" makes a delayed or retrying task due at once.
-    "RunNowRequest": request_object(["revision"], revision=ref("Revision"), reason=REASON),
-    "RunNowSelection": request_object(
-        queue=ref("Name"),
-        queue_id=ref("Id"),
-        handler=STRING,
-        fairness_key=ref("Name"),
-        tag=ref("Name"),
-        error_code=described(STRING, "The code of the task's last error."),
-        delayed=described(BOOLEAN, "Whether to include tasks that wait for their first attempt."),
-        as_of=described({"type": "string", "format": "date-time"}, "Excludes tasks that were submitted or ran later."),
-        reason=REASON,
-        dry_run=described(BOOLEAN, "Whether to only count the tasks, in `matched`."),
-        cursor=described(STRING, "The `next_cursor` of the previous response."),
     ),
     "RunNowResult": response_object(
         matched=described(COUNT, "The matching tasks that this request handled."),
@@ -142,32 +87,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "maxItems": CANCELS_MAX,
         },
     ),
-    "SignalRequest": request_object(
-        ["name"],
-        name=text(1, limits.SIGNAL_NAME_LENGTH_MAX),
-        payload={
-            "description": f"Any JSON value of at most {limits.SIGNAL_PAYLOAD_BYTES_MAX} bytes. Defaults to null."
-        },
-    ),
-    # This decides the outcome of an UNKNOWN task. RETRY runs the task again. CONTINUE records its open step as
-    # completed, and lets the task go on from there.
-    "ReconcileRequest": request_object(
-        ["revision", "decision", "reason"],
-        revision=ref("Revision"),
-        decision=one_of(["SUCCEEDED", "FAILED", "RETRY", "CONTINUE"]),
-        reason=REASON,
-        result=ANY,
-        error=request_object(
-            ["code", "message"],
-            code=text(1, limits.ERROR_CODE_LENGTH_MAX),
-            message=text(0, limits.ERROR_MESSAGE_LENGTH_MAX),
-            details=ANY,
-        ),
-        step=described(
-            request_object(["name"], name=ref("Name"), result=ANY),
-            "The open step that completed. Required with CONTINUE and not allowed otherwise.",
-        ),
-    ),
     # An *incident* is a group of UNKNOWN tasks with one `cause`, such as the loss of a worker.
     "UnknownTask": response_object(
         task_id=ref("Id"),
@@ -180,16 +99,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         since=ref("Instant"),
         has_open_step=BOOLEAN,
         needs_operator=described(BOOLEAN, "False while Orbit is still finding out the outcome itself."),
-    ),
-    "ReconcileSelection": request_object(
-        ["tasks", "decision", "reason"],
-        tasks={
-            **array_of(request_object(["task_id", "revision"], task_id=ref("Id"), revision=ref("Revision"))),
-            "minItems": 1,
-            "maxItems": bulk_reconciliation.REQUEST_TASKS_MAX,
-        },
-        decision=one_of([decision.value for decision in bulk_reconciliation.DECISIONS]),
-        reason=REASON,
     ),
     "ReconcileResult": response_object(
         resolved=array_of(ref("Id")),

@@ -15,12 +15,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from tasks_app import limits
-from tasks_app.api.description.schema_components.common import COUNT, OBJECT, POSITIVE, REASON
-from tasks_app.domain.plans import refreshing
-from tasks_app.domain.plans.definitions import PlanTask
+from tasks_app.api.description.schema_components.common import COUNT, OBJECT, POSITIVE
+from tasks_app.domain.plans.definitions import Definition
 from tasks_app.domain.plans.plans import BlockReason
-from tasks_app.domain.plans.schedule import Misfire, Overlap
-from tasks_app.domain.plans.syncing import PLANS_MAX, TASKS_MAX
 from tasks_app.models import FiringStatus
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -29,106 +26,18 @@ from tasks_app.wire.json_schema import (
     array_of,
     declared,
     described,
-    integer,
     nullable,
     one_of,
     ref,
-    request_object,
     response_object,
-    text,
 )
 
-_PLAN_TASK: Final = declared(PlanTask)["PlanTask"]
+_DEFINITION: Final = declared(Definition)
 _PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")
-_CRON: Final = request_object(
-    ["cron", "timezone"],
-    cron=text(
-        len("@daily"),  # the shortest expression
-        limits.CRON_LENGTH_MAX,
-        description="A five-field cron expression or a shortcut such as @daily, evaluated in the plan's time zone.",
-    ),
-    timezone=text(1, 64, description="A time zone name, such as Europe/Berlin or UTC."),
-)
-_INTERVAL_MS: Final = integer(
-    limits.PLAN_INTERVAL_MS_MIN,
-    limits.PLAN_INTERVAL_MS_MAX,
-    description="The interval, measured from the activation of the version.",
-)
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    "PlanDefinition": request_object(
-        ["schedule", "misfire", "overlap", "task"],
-        schedule={"oneOf": [_CRON, request_object(["interval_ms"], interval_ms=_INTERVAL_MS)]},
-        misfire=one_of(Misfire, description="How to handle fire times that are processed more than 5 seconds late."),
-        catch_up_limit=integer(
-            1,
-            limits.CATCH_UP_LIMIT_MAX,
-            description=(
-                "With CATCH_UP, how many of the most recent missed times to fire. Defaults to "
-                f"{limits.CATCH_UP_LIMIT_DEFAULT}."
-            ),
-        ),
-        overlap=one_of(Overlap, description="How to handle a fire time while a task of the plan is unfinished."),
-        task=_PLAN_TASK,
-    ),
-    "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
-    "PlanSetRequest": request_object(
-        ["name", "definition"],
-        name=ref("Name"),
-        definition=ref("PlanDefinition"),
-        own_options=described(
-            array_of({"type": "string", "enum": list(refreshing.OPTIONS)}),
-            "For a plan named `HANDLER:…`, the members of its task that do not follow the task's code. By default, "
-            "they are those that differ from the code when a worker first sees the definition.",
-        ),
-    ),
-    # This deletes a plan by name. A plan called `HANDLER:…` gets a new name when its task is renamed.
-    "PlanName": request_object(
-        ["name"],
-        name=ref("Name"),
-        renamed=described(BOOLEAN, "Also delete the plan if it has followed its task to another name."),
-    ),
-    "DeclaredTask": request_object(
-        ["handler"],
-        handler=ref("Name"),
-        queue=described(ref("Name"), "The name or the id of the task's queue."),
-        aliases=described(array_of(ref("Name")), "Former names of the task."),
-    ),
-    "DeclaredPlan": request_object(
-        ["name", "definition"],
-        name=ref("Name"),
-        definition=ref("PlanDefinition"),
-        aliases=described(array_of(ref("Name")), "Former names. The plan takes over their pause and fire times."),
-    ),
-    "PlanSyncRequest": request_object(
-        ["source", "worker_id", "plans"],
-        source=described(ref("Name"), "The name of the program. It must stay the same across deploys."),
-        worker_id=described(ref("Id"), "A random id that the process keeps while it runs."),
-        plans={**array_of(ref("DeclaredPlan")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
-        tasks={
-            **array_of(ref("DeclaredTask")),
-            "maxItems": TASKS_MAX,
-            "description": "Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.",
-        },
-        options_digest=described(
-            STRING, "Changes with the options of `tasks`. The newest worker that sends it gets `to_refresh`."
-        ),
-        refreshes={
-            **array_of(ref("PlanRefresh")),
-            "maxItems": refreshing.PLANS_MAX,
-            "description": "The answers to the last response's `to_refresh`.",
-        },
-        stopping=described(BOOLEAN, "True in the last request of a worker. Such a request changes no plan."),
-    ),
-    "PlanRefresh": request_object(
-        ["plan_id", "version"],
-        plan_id=ref("Id"),
-        version=POSITIVE,
-        options=described(
-            request_object(**{name: _PLAN_TASK["properties"][name] for name in refreshing.OPTIONS}),
-            "What the task's code sets for the plan's payload. If it is omitted, the plan stays as it is.",
-        ),
-    ),
+    "PlanDefinition": _DEFINITION.pop("Definition"),
+    **_DEFINITION,
     "PlanSync": response_object(
         ["to_refresh"],
         to_refresh=described(
@@ -141,9 +50,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         removed=array_of(ref("Name")),
         conflicts=described(array_of(ref("Name")), "Names that were skipped because other plans have them."),
     ),
-    "PlanVersionRequest": request_object(["definition"], definition=ref("PlanDefinition")),
-    "PlanActivation": request_object(["version", "revision"], version=POSITIVE, revision=ref("Revision")),
-    "PlanNote": request_object(note=REASON),  # the body of a pause or a resume
     "Plan": response_object(
         ["blocked", "contents_hidden", "source", "removed", "deleted_at"],
         plan_id=ref("Id"),

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tasks_app import limits
-from tasks_app.api.description.schema_components.common import COUNT, PRIORITY, REASON
+from tasks_app.api.description.schema_components.common import COUNT, PRIORITY
 from tasks_app.api.description.schema_components.tasks import WAITING
 from tasks_app.states import FINAL_STATES, RetryPriority, TaskState
 from tasks_app.wire.json_schema import (
@@ -22,16 +22,10 @@ from tasks_app.wire.json_schema import (
     nullable,
     one_of,
     ref,
-    request_object,
     response_object,
 )
 
 _LIMIT: Final[Schema] = nullable(integer(0, limits.QUOTA_MAX))
-_START_RATE: Final[Schema] = request_object(
-    ["starts", "per_ms"],
-    starts=integer(1, limits.START_RATE_STARTS_MAX),
-    per_ms=integer(1, limits.START_RATE_PER_MS_MAX),
-)
 _HELD_UNTIL: Final = described(ref("Instant"), "Present while a snoozed task keeps the others from starting.")
 
 _QUEUE_SETTINGS: Final[Mapping[str, Schema]] = {
@@ -55,13 +49,6 @@ _KEY_SETTINGS: Final[Mapping[str, Schema]] = {
 }
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    # This schema needs a name of its own. If it were inline, client generators would name their classes for
-    # `Queue.key_start_rate` and `QueueKey.start_rate` alike.
-    "StartRate": _START_RATE,
-    "QueueRequest": request_object(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
-    "QueueChange": request_object(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
-    "PauseRequest": request_object(reason=REASON),
-    "LiftHoldRequest": request_object(key=described(ref("Name"), "Lift the hold of this fairness key instead.")),
     "Queue": response_object(
         ["deleted_at", "held_until"],
         queue_id=ref("Id"),
@@ -75,7 +62,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         deleted_at=described(ref("Instant"), "Present if the queue was deleted."),
         held_until=_HELD_UNTIL,
     ),
-    "QueueKeyRequest": request_object(["key"], key=ref("Name"), **_KEY_SETTINGS),
     "QueueKey": response_object(
         ["held_until"],
         key=ref("Name"),

@@ -20,7 +20,6 @@ from tasks_app.api.description.schema_components.common import (
     OBJECT,
     POSITIVE,
     PRIORITY,
-    REASON,
     STATE,
 )
 from tasks_app.domain.tasks.queries.wait_reasons import Reason
@@ -37,7 +36,6 @@ from tasks_app.wire.json_schema import (
     nullable,
     one_of,
     ref,
-    request_object,
     response_object,
 )
 
@@ -154,27 +152,10 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     ),
     "BatchItem": response_object(["receipt", "error"], **_BATCH_ITEM, idempotency_key=KEY),
     "BatchResult": response_object(items=array_of(ref("BatchItem")), summary=_BATCH_SUMMARY),
-    "ReplayRequest": request_object(
-        priority=PRIORITY,
-        delay_ms=integer(0, _HORIZON),
-        steps=described(BOOLEAN, "Whether the new task inherits completed steps. Defaults to true."),
-    ),
-    "ReplaySelection": request_object(
-        ["limit"],
-        queue=ref("Name"),
-        queue_id=ref("Id"),
-        states={**array_of(one_of(_REPLAYABLE)), "minItems": 1, "maxItems": len(_REPLAYABLE)},
-        handler=STRING,
-        tag=ref("Name"),
-        limit=integer(limits.REPLAY_LIMIT_MIN, limits.REPLAY_LIMIT_MAX),
-        priority=PRIORITY,
-    ),
     "ReplayResult": response_object(
         items=array_of(response_object(["receipt", "error"], **_BATCH_ITEM, source_task_id=ref("Id"))),
         summary=_BATCH_SUMMARY,
     ),
-    # Dismissing a FAILED task removes it from the dead letters without replaying it.
-    "DismissRequest": request_object(["revision", "reason"], revision=ref("Revision"), reason=REASON),
     # A step is a part of a task whose result is recorded. It is OPEN if it has begun and has no outcome yet.
     "Step": response_object(
         ["result", "begun_at", "done_at", "decided_by"],

@@ -185,7 +185,7 @@ def test_a_scoped_credential_cancels_nothing_outside_its_queues(tenant: Tenant):
         ({"resource_key": "a\0"}, "resource_key"),
         ({"priority": 10}, "priority"),
         ({"created_to": "yesterday"}, "created_to"),
-        ({"queue": "mail"}, "queue"),
+        ({"queues": "mail"}, "queues"),
         ({"all": True, "cursor": "😀"}, "cursor"),
     ],
 )

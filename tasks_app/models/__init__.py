@@ -4,8 +4,8 @@ from tasks_app.models.alerts import AlertChannel
 from tasks_app.models.bulk import BulkOperation, BulkVerb, StandingCancel
 from tasks_app.models.bursts import Burst
 from tasks_app.models.counts import CountPart
+from tasks_app.models.endings import Ending, FailureWatch
 from tasks_app.models.erasures import Erasure
-from tasks_app.models.failures import Failure, FailureWatch
 from tasks_app.models.fairness import FairnessKey, KeyBacklog
 from tasks_app.models.inquiries import Inquiry
 from tasks_app.models.logs import TaskLog

@@ -364,7 +364,8 @@ def test_every_model_of_orbit_has_a_page():
     not_shown |= {"Burst", "JoinedCall", "KeyBacklog", "UniqueKey"}  # indexes of tasks, for submits and claims
     not_shown |= {"Descendant", "Merge", "MergedCall", "PrunedChildren"}  # what cancels and counts of children read
     not_shown |= {"CountPart"}  # included in the counts of queues and applications
-    not_shown |= {"Failure", "FailureWatch"}  # which `on_failure` tasks are still to be enqueued
+    not_shown |= {"Ending", "FailureWatch"}  # what workers have yet to follow up
+    not_shown |= {"CancelRemainder"}  # where the cancel of a large tree continues
     not_shown |= {"AlertChannel"}  # which alerts were sent
     not_shown |= {"AuditPosition", "FeedPruning", "RetentionProgress", "ShortHistory"}  # the progress of retention
     not_shown |= {"DatabaseIdentity"}  # one id, which only `manage.py orbit` uses

@@ -51,7 +51,7 @@ BATCH_SIZES = (
     ("tasks_app.domain.tasks.sweeps.selection", "BATCH", 2),
     ("orbit_sdk.shared.outbox.commands", "CANCELS_MAX", 2),
     ("orbit_sdk.shared.outbox.commands", "COMMANDS_PER_ROUND", 1),
-    ("orbit_sdk.shared.failures", "FAILURES_MAX", 2),
+    ("orbit_sdk.shared.endings", "ENDINGS_MAX", 2),
 )
 # With the smallest batches, these time limits are always over, and otherwise never.
 TIME_LIMITS = (

@@ -10,8 +10,7 @@ from django.utils import timezone
 from orbit_sdk import OrbitClient
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.contrib.django.worker.failures import FailedTasks
-from orbit_sdk.contrib.django.worker.settled import SettledTasks
+from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConnectionLost
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -52,9 +51,8 @@ class World:
         self.backend = tasks.backend
         self._handlers = Handlers()
         tasks.register(self._handlers)
-        self.failures = FailedTasks(self.client, "default", tasks.names_with_on_failure)
-        self.failures.watch()
-        self.settlements = SettledTasks(self.client, has_relay=True)
+        self.follow_ups = FollowUps(self.client, "default", tasks.names_with, has_relay=True)
+        self.follow_ups.failures.watch()
         self.idle_relays = [self.new_relay(), self.new_relay()]
         self.relays_at_work = 0
         self._loses_next_response = False
@@ -187,9 +185,7 @@ class World:
     def follow(self):
         """Enqueues `on_failure` and `on_settled` tasks."""
         self.log("follow failures")
-        self.failures.catch_up()
-        if self.rates.get("on_settled"):
-            self.settlements.run_once()
+        self.follow_ups.catch_up()
 
     def wait(self, seconds):
         """Lets time pass. Workers renew their leases, and the server sweeps."""

@@ -4,13 +4,13 @@ import threading
 from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
-from unittest.mock import Mock
+from unittest import mock
 
 import pytest
 
 from orbit_sdk import AlreadyExists, App, ConfigError, Context, Unknown
-from orbit_sdk.app import settled
 from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.tasks.endings import CHECK_SECONDS
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 
 
@@ -45,34 +45,37 @@ def test_several_workers_submit_the_follower_once(orbit: InMemoryOrbit) -> None:
     app = shop(calls)
     charge_and_settle(orbit, app, "0.10")
 
-    for worker in (SettledAppTasks(app), SettledAppTasks(app)):
-        worker.run_once(orbit)
+    with mock.patch("orbit_sdk.tasks.endings.confirm"):  # Both workers get the ending.
+        assert [SettledAppTasks(app).watcher(orbit).run_once() for _ in range(2)] == [1, 1]
     orbit.run_pending(app.handlers)
 
     assert calls == [(Decimal("0.10"), "SUCCEEDED", "ch_1")]
 
 
-def test_a_new_worker_continues_at_the_saved_position(orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(settled, "EVENTS_PER_CHECKPOINT", 1)
+def test_a_new_worker_gets_only_the_new_settlements_and_stores_no_position(orbit: InMemoryOrbit) -> None:
     calls: list[Any] = []
-    app = shop(calls)
+    app, stopping = shop(calls), mock.Mock(wait=mock.Mock(side_effect=[False, False, True]))
     charge_and_settle(orbit, app, "1")
-    read_first = SettledAppTasks(app).run_once(orbit)
+    SettledAppTasks(app).run(stopping)
     charge_and_settle(orbit, app, "2")
-    total = len(orbit.events().items)
 
-    assert SettledAppTasks(app).run_once(orbit) == total - read_first
+    assert SettledAppTasks(app).watcher(orbit).run_once() == 1
     orbit.run_pending(app.handlers)
     assert [amount for amount, *_ in calls] == [1, 2]
+    assert [call.args[0] for call in stopping.wait.call_args_list] == [0, 0, CHECK_SECONDS]
+    assert {task.handler for task in orbit.list_tasks()} == {"charge", "record"}
 
 
-def test_the_first_worker_saves_where_it_started(orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch) -> None:
-    app, stopping = shop([]), threading.Event()
-    for _ in range(2):
-        monkeypatch.setattr(stopping, "wait", Mock(side_effect=[False, False, True]))
-        SettledAppTasks(app).run(stopping)
+def test_a_worker_leaves_the_settlement_of_another_version_to_a_worker_that_has_it(orbit: InMemoryOrbit) -> None:
+    calls: list[Any] = []
+    old, new = shop(calls), App()
+    new.task(name="charge", version="v2", on_settled=new.task(name="note")(lambda outcome: None))(lambda: None)
+    charge_and_settle(orbit, old, "1")
+    watcher = SettledAppTasks(new).watcher(orbit)
 
-    assert [task.handler.startswith("orbit.settled.") for task in orbit.list_tasks()] == [True]
+    assert [watcher.run_once(), watcher.run_once()] == [1, 0]
+    orbit.run_pending(old)
+    assert [amount for amount, *_ in calls] == [1]
 
 
 def test_a_follower_that_does_not_exist_is_an_error() -> None:
@@ -132,6 +135,7 @@ def test_a_repeated_signal_may_have_its_keys_in_another_order(orbit: InMemoryOrb
         (lambda amount: 0, lambda amount, currency, outcome: 0, "record(amount, currency, outcome)"),
     ],
 )
+@pytest.mark.usefixtures("orbit")
 def test_a_worker_warns_about_a_follower_that_cannot_take_the_arguments(original, follower, problem, caplog):
     app, stopped = App(), threading.Event()
     app.task(name="charge", on_settled="record")(original)

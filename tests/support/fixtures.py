@@ -17,6 +17,7 @@ from django.apps import apps
 from django.db import connection, transaction
 
 from orbit_project.settings import ORBIT as DEFAULTS
+from tasks_app.domain.tasks.ledger import watches
 from tasks_app.domain.tasks.submission import registry
 from tests.support.api import Api
 from tests.support.databases import ROOT, Copy, once_for, once_in_this_run, private_database, server_version
@@ -155,6 +156,7 @@ def empty_tables(*other_apps: str) -> None:
             if has_rows:
                 cursor.execute(f"DELETE FROM {name}")
     registry._cache.clear()  # ids of an earlier test's rows may come again
+    watches._versions.clear()
 
 
 def _restore_operator_groups() -> None:

@@ -1,4 +1,4 @@
-"""The migration that repairs what servers before 1.10.0 have stored. Each test runs it twice, in small batches."""
+"""The migrations that repair what earlier servers have stored. Each test runs them twice, in small batches."""
 
 from importlib import import_module
 
@@ -8,29 +8,43 @@ from django.db import connection
 
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.queries import event_feed
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep import checks
-from tasks_app.models import CountPart, Erasure, Failure, Node, Queue, Task, TaskTag
+from tasks_app.models import CountPart, Ending, Erasure, Node, Queue, Task, TaskTag
 from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.servers import register_node
 from tests.tasks_app import factories as f
-from tests.tasks_app.domain.tasks.test_failure_watches import failed, listed
+from tests.tasks_app.domain.tasks.test_watches import celery_task, failed, listed, of_celery, settled, settlements
 
 pytestmark = pytest.mark.each_engine
 migration = import_module("tasks_app.migrations.0059_repairs_after_older_servers")
+endings = import_module("tasks_app.migrations.0064_endings")
 
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     monkeypatch.setattr(migration, "BATCH_ROWS", 2)
+    monkeypatch.setattr(endings, "BATCH_ROWS", 2)
+
+
+@pytest.fixture(autouse=True)
+def old_failures(database):
+    """The table that a later migration drops."""
+    f.execute("CREATE TABLE orbit_failure AS SELECT task_id, queue_id, revision watch_id FROM orbit_task WHERE 1 = 0")
+    yield
+    f.execute("DROP TABLE orbit_failure")
 
 
 def migrate():
     for _ in range(2):
         migration.repair(apps, connection.schema_editor())
+    for _ in range(2):
+        endings.fill(apps, connection.schema_editor())
 
 
 def test_a_queue_with_parts_is_counted_again_and_returns_if_it_was_deleted_with_tasks(tenant):
@@ -65,24 +79,43 @@ def test_each_unrecorded_failure_since_the_watch_is_recorded_unless_it_was_confi
         f.submit(tenant, debounce=Debounce("k", 60_000, None))
     replays.replay(tenant.principal, ended[0], key="undone")
     replays.undo(tenant.principal, ended[0], actor=SYSTEM)
-    Failure.objects.exclude(pk=confirmed).delete()
-    Failure.objects.update(watch_id=migration.CONFIRMED)
+    Ending.objects.all().delete()
+    f.execute("INSERT INTO orbit_failure VALUES (%s, %s, %s)", [confirmed, tenant.queue_id, migration.CONFIRMED])
     Node.objects.filter(pk=register_node()).update(version="1.8.0", state="STOPPED", heartbeat_at=f.now())
 
     migrate()
 
-    assert (listed(tenant), Failure.objects.count()) == (ended, len(ended))
+    assert (listed(tenant), Ending.objects.count()) == (ended, len(ended))
 
 
 def test_a_handled_failure_does_not_return_if_every_server_recorded_failures(tenant):
     listed(tenant)
     failed(tenant)
-    Failure.objects.all().delete()
+    Ending.objects.all().delete()
     Node.objects.filter(pk=register_node()).update(version="1.10.0")
 
     migrate()
 
     assert listed(tenant) == []
+
+
+def test_the_endings_that_a_cursor_may_not_have_passed_are_listed(tenant, monkeypatch):
+    monkeypatch.setattr(endings, "CELERY_POSITIONS", 1)
+    settled(tenant)
+    celery_task(tenant, TaskState.FAILED)  # long since read
+    celery_task(tenant, TaskState.CANCELED)
+    event_feed.sequence(tenant.namespace_id)
+    f.reconcile(tenant, celery_task(tenant, TaskState.UNKNOWN), Decision.SUCCEEDED)
+    celery_task(tenant, TaskState.SUCCEEDED)
+    settled(tenant, Decision.FAILED)
+    settled(tenant, Decision.RETRY)
+    recorded = settlements(tenant), of_celery(tenant)[1:]
+    Ending.objects.all().delete()
+
+    migrate()
+
+    assert (settlements(tenant), of_celery(tenant)) == recorded
+    assert [len(found) for found in recorded] == [2, 4]
 
 
 @pytest.mark.parametrize("report", [Report.SUCCEEDED, Report.FAILED])

@@ -16,8 +16,6 @@ from bench.admin_pages.growth import Case
 from orbit_project.serving.admission.throttle import Throttle
 from orbit_project.serving.subscriptions.subscribers import Subscribers
 from orbit_project.serving.subscriptions.subscription import Subscription
-from orbit_sdk.app import settled as app_settled
-from orbit_sdk.tasks import settled
 from tasks_app import ids
 from tasks_app.api.requests.feed_cursors import feed_start
 from tasks_app.databases.columns import EVENT_COLUMNS
@@ -63,10 +61,8 @@ def cases() -> Iterator[Case]:
     yield Case(f"An event for {SUBSCRIBERS} subscribers", partial(_read, subscriptions))
     Credential.objects.filter(pk__in=[subscription.principal.credential_id for subscription in subscriptions]).delete()
 
-    look_backs = {"a project, or Celery": settled.LOOK_BACK_EVENTS, "an App": app_settled.LOOK_BACK_EVENTS}
-    for name, count in look_backs.items():
-        _forget_positions(queue)
-        yield Case(f"The first on_settled task of {name}", partial(_read_to_end, queue, f"-{count}"))
+    _forget_positions(queue)
+    yield Case("A reader of the last 1,000 events", partial(_read_to_end, queue, "-1000"))
 
 
 def _forget_positions(queue: Queue) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -13,18 +13,20 @@ if TYPE_CHECKING:
     from orbit_sdk.simulation.rows import TaskRow
 
 
-def erase_unneeded(tasks: Mapping[str, TaskRow], now: datetime) -> None:
-    """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more."""
+def erase_unneeded(tasks: Mapping[str, TaskRow], failed_ids: Container[str], now: datetime) -> None:
+    """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more.
+
+    `failed_ids` are the tasks that wait for their `on_failure` tasks.
+    """
     for task in tasks.values():
-        if task.sensitive and task.erased_at is None and not _needs_payload(tasks, task, now):
+        has_secrets = task.sensitive and task.erased_at is None
+        if has_secrets and task.task_id not in failed_ids and not _needs_payload(tasks, task, now):
             _erase(task, now)
 
 
 def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -> bool:
     """Whether the task or its parent may run again, or a follow-up task may still need the task's arguments."""
     if _may_run(tasks, task) or (task.parent_task_id is not None and _may_run(tasks, tasks[task.parent_task_id])):
-        return True
-    if task.has_unconfirmed_failure:  # No worker has confirmed that it has enqueued the `on_failure` task.
         return True
     # After a reconciliation, workers get RECONCILED_HOLD (a day) to enqueue the `on_settled` task.
     return task.reconciled_at is not None and now < task.reconciled_at + RECONCILED_HOLD

@@ -32,7 +32,7 @@ from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
 from orbit_sdk.simulation.cancellations import cancel_for_relay, cancel_matching, enqueue_times
 from orbit_sdk.simulation.dispatch import start_next, waiting_reason
-from orbit_sdk.simulation.failures import confirm_failures, watch_failures
+from orbit_sdk.simulation.endings import confirm_endings, watch_endings
 from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
 from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
@@ -146,7 +146,7 @@ class SimulatedOrbit(PollingClient):
         """Run the ready tasks that `handlers` can run, and return the number of attempts."""
         if isinstance(handlers, App):
             self._schedule_clock.fire(self, partial(app_schedules, handlers))
-            self._enqueue_on_settled(handlers)
+            SettledAppTasks(handlers).watcher(self).catch_up()
         registry = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
         asked: set[Doubt] = set()  # the UNKNOWN tasks whose reconcile functions this call has already asked
@@ -159,14 +159,8 @@ class SimulatedOrbit(PollingClient):
             elif not self._inquiries.ask(registry, asked):
                 break  # No task can start, and no reconcile function has decided an UNKNOWN one.
             elif isinstance(handlers, App):  # A reconcile function has decided a task, which may have `on_settled`.
-                self._enqueue_on_settled(handlers)
+                SettledAppTasks(handlers).watcher(self).catch_up()
         return ran
-
-    def _enqueue_on_settled(self, app: App) -> None:
-        """Read the event feed to its end, and enqueue the `on_settled` tasks that its events call for."""
-        settled = SettledAppTasks(app)
-        while settled.run_once(self):
-            pass
 
     def _new_publisher(self) -> ChildPublisher:
         """Return the object through which an attempt submits children. Django's immediate backend overrides this."""
@@ -331,10 +325,10 @@ class _MemoryTransport:
                 return _task(store.dismiss(task_id, document))
             case "POST /v1/tasks/{id}:replay":
                 return self._accepted(key, store.replay(key, task_id, document))
-            case "POST /v1/failures:watch":
-                return watch_failures(store, document["handlers"], document.get("after", ""))
-            case "POST /v1/failures:confirm":
-                return confirm_failures(store, document["task_ids"])
+            case "POST /v1/endings:watch":
+                return watch_endings(store, document)
+            case "POST /v1/endings:confirm":
+                return confirm_endings(store, document)
             case "POST /v1/outbox:cancel":
                 return cancel_for_relay(store, document["tasks"])
             case "GET /v1/recovery":  # An in-memory Orbit is never restored from a backup.

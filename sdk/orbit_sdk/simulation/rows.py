@@ -12,7 +12,7 @@ from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
-from orbit_sdk.states import ENDS, TaskState
+from orbit_sdk.states import TaskState
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
@@ -102,9 +102,6 @@ class TaskRow:
     tags: tuple[str, ...] = ()
     erased_at: datetime | None = None  # when its sensitive payload was erased
     reconciled_at: datetime | None = None  # if a reconciliation ended it
-    # A worker *watches* the handlers that have `on_failure`, and *confirms* each failure once it has handled it. This
-    # is true if the task's handler was watched when the task ended, until a worker confirms that end.
-    is_watched: bool = False
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None  # a step that has begun, and whose end is not recorded
     step_reconcile: str | None = None  # JSON that names the open step's reconcile function and its arguments
@@ -127,12 +124,6 @@ class TaskRow:
     @property
     def is_placeholder(self) -> bool:
         return is_placeholder_submission(self.document)
-
-    @property
-    def has_unconfirmed_failure(self) -> bool:
-        """Whether it ended without success while its handler was watched, and no worker has confirmed that."""
-        has_failed = self.state in ENDS and self.state is not TaskState.SUCCEEDED
-        return self.is_watched and has_failed and self.superseded_by is None
 
     @property
     def is_snoozed(self) -> bool:

@@ -20,7 +20,9 @@ from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
+from orbit_sdk.shared import celery_calls
 from orbit_sdk.shared.call_digests import different_options
+from orbit_sdk.shared.endings import EndingKind
 from orbit_sdk.shared.generated_keys import is_workflow_key
 from orbit_sdk.simulation import replays, shared_keys
 from orbit_sdk.simulation.erasure import erase_unneeded
@@ -88,7 +90,8 @@ class Store:
         self.joined_calls: dict[str, dict[str, tuple[str, ...]]] = {}
         self.withdrawn_calls: set[str] = set()
         self.canceled_trees: set[str] = set()  # the tasks whose later children are canceled on arrival
-        self.watched_handlers: set[str] = set()  # Workers ask for the failures of these (`failures.py`).
+        self.watched_handlers: set[str] = set()  # Workers ask for the failures of these (`endings.py`).
+        self.endings: dict[str, dict[str, dict[str, Any]]] = {kind: {} for kind in EndingKind}  # unconfirmed, by ID
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # the real time and the length of each `advance`
 
@@ -291,8 +294,7 @@ class Store:
 
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
         """Change the state. The event has the name of the state unless it is given."""
-        if task.state not in ENDS:
-            task.is_watched = task.document["handler"] in self.watched_handlers  # for `on_failure`
+        had_ended = task.state in ENDS
         if task.state is TaskState.UNKNOWN and state is not TaskState.CANCELED:
             task.superseded_by = None
         task.state = state
@@ -304,11 +306,34 @@ class Store:
         if event == "RECONCILED":
             task.reconciled_at = task.finished_at
         self.add_event(task, event or state.value)
+        if not had_ended:
+            self.record_failure(task)
 
     def add_event(self, task: TaskRow, event: str) -> None:
         now = format_instant(self.now())
         own = {"cursor": f"{len(self.events) + 1:08}", "type": event, "created_at": now, "data": {}}
         self.events.append({**as_json(task, Event), **own})
+        ending_id = f"{len(self.events):032x}"
+        if task.document.get("handler_version") == celery_calls.VERSION:
+            if task.state in ENDS or task.state is TaskState.UNKNOWN:
+                self._record(EndingKind.CELERY, ending_id, task, event)
+        elif event == "RECONCILED" and task.state in ENDS:
+            self._record(EndingKind.SETTLEMENT, ending_id, task, event)
+
+    def record_failure(self, task: TaskRow) -> None:
+        """Record the task for `on_failure`, if it has ended without success and its handler is watched."""
+        has_failed = task.state in ENDS and task.state is not TaskState.SUCCEEDED and task.superseded_by is None
+        if has_failed and task.document["handler"] in self.watched_handlers:
+            self._record(EndingKind.FAILURE, task.task_id, task, None)
+
+    def _record(self, kind: EndingKind, ending_id: str, task: TaskRow, event: str | None) -> None:
+        of_task = {"task_id": task.task_id, "state": task.state.value, "revision": str(task.revision)}
+        self.endings[kind][ending_id] = {
+            "ending_id": ending_id,
+            "event_type": event,
+            "handler": task.document["handler"],
+            **of_task,
+        }
 
     def start(self, task: TaskRow) -> None:
         shared_keys.pass_unknown_tasks(self.tasks.values(), task)
@@ -459,7 +484,7 @@ class Store:
                 task.available_at = now
             else:
                 task.state, task.wait = TaskState.READY, None
-        erase_unneeded(self.tasks, now)
+        erase_unneeded(self.tasks, self.endings[EndingKind.FAILURE], now)
 
     def check_revision(self, task: TaskRow, revision: str) -> None:
         if revision != str(task.revision):

@@ -1,8 +1,8 @@
 """The rules of `on_settled` that Django tasks and App tasks share.
 
-A task is *settled* when the reconciliation of its unknown outcome ends it. Workers find that in the event feed, and
-enqueue its *follower*: the task that `on_settled` names, which gets the same arguments and the outcome. The second half
-of this module compares signatures, for followers and for reconcile functions.
+A task is *settled* when the reconciliation of its unknown outcome ends it. Workers then enqueue its *follower*: the
+task that `on_settled` names, which gets the same arguments and the outcome. The second half of this module compares
+signatures, for followers and for reconcile functions.
 """
 
 import inspect
@@ -11,76 +11,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.encoding import signatures
 from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.errors import InvalidArgument, NotFound, PermissionDenied
-from orbit_sdk.limits import PAGE_LIMIT_MAX
-from orbit_sdk.models.events import Event, EventPage
+from orbit_sdk.errors import NotFound, PermissionDenied
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.states import ENDS, EventType
+from orbit_sdk.tasks.endings import Ending
 
 _log = logging.getLogger("orbit_sdk.settled")
-CAUGHT_UP_SECONDS = 0.5  # the pause after a page that has reached the end of the feed
-LOOK_BACK_EVENTS = 1000  # covers what happened while the first worker was starting
 SIGNATURE_WARNING = "The on_settled task {follower}{takes} cannot take the arguments of {task}{passes} and `outcome`."
 
 
-def read_feed(
-    client: OrbitClient, cursor: str | None, *, wait_ms: int | None, look_back: int = LOOK_BACK_EVENTS
-) -> tuple[EventPage, bool]:
-    """Return the page of events after `cursor`, and whether Orbit has rejected the cursor.
-
-    Without a cursor, the page starts `look_back` events before the end of the feed. If retention has overtaken the
-    cursor, the page has the events that are left after it. After any other rejection, it starts at the oldest event.
-    Reading an event again enqueues no second task, because `follower_key` is the same.
-    """
-    try:
-        # The cursor "-N" means N events before the end of the feed.
-        return client.events(after=cursor or f"-{look_back}", limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), False
-    except InvalidArgument as error:
-        if error.detail("field") != "after":
-            raise
-        resumed = error.detail("cursor")
-    if resumed is not None:
-        _log.warning("Retention has deleted events after this worker's saved cursor. It reads those that are left.")
-    elif cursor:
-        _log.warning(
-            "Orbit rejected the saved cursor of the event feed, probably because the server's secret key or the "
-            "namespace has changed. This worker reads the feed again from the oldest event, and skips the on_settled "
-            "tasks that are already enqueued."
-        )
-    return client.events(after=resumed, limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), True
-
-
-def pause_after(events: int) -> float:
-    """The seconds to wait after a page of the feed with this many events.
-
-    Only a partly filled page is followed by a pause. Without it, a worker in a busy namespace would make a request for
-    every few events. After a full page, more events are waiting. For an empty one, the request itself has waited.
-    """
-    return CAUGHT_UP_SECONDS if 0 < events < PAGE_LIMIT_MAX else 0.0
-
-
-def read_to_end(read_page: Callable[[], int]) -> None:
-    """Call `read_page`, which returns its number of events, until it has reached the end of the feed."""
-    while read_page() >= PAGE_LIMIT_MAX:
-        pass
-
-
-def settled_task(client: OrbitClient, event: Event) -> Task | None:
-    """Return the task that this event has settled. None for any other event, or if the task was pruned."""
-    # A reconciliation can also queue the task again, which does not settle it.
-    if event.type is not EventType.RECONCILED or event.state not in ENDS:
-        return None
-    try:
-        # This also reveals a sensitive task's arguments, which the follower needs.
-        return task_with_payload(client, event.task_id)
-    except NotFound:
-        return None
-
-
-def is_too_late(client: OrbitClient, event: Event, settled: Task) -> bool:
+def is_too_late(client: OrbitClient, ending: Ending, settled: Task) -> bool:
     """Whether the follower can no longer be enqueued, because the task's sensitive arguments were erased.
 
     That is logged as an error, unless the follower was enqueued before the erasure.
@@ -89,15 +30,15 @@ def is_too_late(client: OrbitClient, event: Event, settled: Task) -> bool:
         return False
     try:
         # This only tests whether the follower exists, by the ID that its idempotency key determines.
-        client.get_task(reference_of(follower_key(event)))
+        client.get_task(reference_of(follower_key(ending)))
     except (NotFound, PermissionDenied):
         _log.error("The on_settled task of task %s is skipped: its sensitive arguments were erased.", settled.task_id)
     return True
 
 
-def follower_key(event: Event) -> str:
-    """The idempotency key of the `on_settled` task, which is the same in every process that reads the event."""
-    return f"settled:{event.task_id}:{event.revision}"
+def follower_key(ending: Ending) -> str:
+    """The idempotency key of the `on_settled` task, which is the same in every process and every release."""
+    return f"settled:{ending.task_id}:{ending.revision}"
 
 
 def follower_kwargs(

@@ -11,9 +11,8 @@ from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.payloads import read_payload
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
-from orbit_sdk.contrib.django.worker.failures import FailedTasks
+from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
-from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.encoding.jsoncodec import decode, encode
@@ -32,11 +31,10 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
     # `orbit_backends()` has the aliases in `TASKS` that use Orbit, and the first is the main one.
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
     project.register(handlers)
-    failures = _watch_failures(orbit, project)
+    follow_ups = _watch_failures(orbit, project)
     # Submit the scheduled runs that have become due on the simulated clock.
     clock.fire(orbit, partial(find_schedules, project, orbit.credentials.policy))
     relays = _relays(orbit)
-    settled = SettledTasks(orbit, has_relay=True)
     ran = 0
     while True:
         # An integration such as Celery's does here what its background job would do in a worker.
@@ -45,9 +43,7 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
         relayed = _relay_batch(relays)
         ran_in_round = run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += ran_in_round
-        # Each `run_once` enqueues follow-up tasks (`on_settled`, then `on_failure`), and returns how many events or
-        # failures it has read. The loop ends after a round in which nothing happened.
-        if not settled.run_once() and not failures.run_once() and not relayed and not ran_in_round:
+        if not follow_ups.run_once() and not relayed and not ran_in_round:
             UnknownTasks(orbit).check()  # This logs the tasks that were left UNKNOWN.
             return ran
 
@@ -74,11 +70,11 @@ def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...]
     return tuple(args), dict(kwargs)
 
 
-def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FailedTasks:
-    """Have Orbit record the failures of tasks with `on_failure`, and return the object that handles them."""
-    failures = FailedTasks(orbit, project.backend.alias, project.names_with_on_failure)
-    failures.watch()
-    return failures
+def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FollowUps:
+    """Have Orbit record the failures of tasks with `on_failure`, and return what enqueues follow-up tasks."""
+    follow_ups = FollowUps(orbit, project.backend.alias, project.names_with, project.apps, has_relay=True)
+    follow_ups.failures.watch()
+    return follow_ups
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:

@@ -48,6 +48,8 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "AdvanceRequest": {"queue_ids": [YOUR_ID], "handler": _HANDLER["handler"], "interval_ms": 1000},
     "DueWorkRequest": {"worker_name": "worker-1", "queue_ids": [YOUR_ID], "handlers": [_HANDLER]},
     "OutboxCancels": {"tasks": [{"task_id": YOUR_ID, "reason": "The order was withdrawn."}]},
+    "EndingWatch": {"kind": "SETTLEMENT", "handlers": ["shop.tasks.charge"]},
+    "EndingConfirmation": {"ending_ids": ["0192f3a47c5e7b1a8d2c4e6f8a0b1c2d"]},
     "FailureWatch": {"handlers": ["shop.tasks.export"]},
     "FailureConfirmation": {"task_ids": ["0192f3a47c5e7b1a8d2c4e6f8a0b1c2d"]},
     "OutboxKeys": {"keys": ["greeting-1"]},

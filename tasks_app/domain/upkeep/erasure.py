@@ -19,7 +19,7 @@ from tasks_app.domain.tasks.controls.replays import was_undone
 from tasks_app.domain.tasks.workflows.step_records import conceal
 from tasks_app.domain.tasks.workflows.steps import result_bytes
 from tasks_app.instants import to_datetime
-from tasks_app.models import Attempt, Erasure, Event, Failure, Inquiry, Step, Task, TaskLog
+from tasks_app.models import Attempt, Ending, Erasure, Event, Inquiry, Step, Task, TaskLog
 from tasks_app.rules.attempt_items import error_json
 from tasks_app.shared.sensitive import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
 from tasks_app.states import FINAL_STATES, EventType, TaskState
@@ -80,8 +80,7 @@ def _awaits_on_failure(task: Task) -> bool:
     """Whether the task ended without success, and a worker has yet to handle that failure for `on_failure`."""
     if task.state == TaskState.SUCCEEDED:
         return False
-    # When a worker confirms that it has handled a failure, the `Failure` row is deleted.
-    return Failure.objects.filter(pk=task.pk).exists()
+    return Ending.objects.filter(pk=task.pk).exists()  # A failure has its task's ID.
 
 
 def _was_just_reconciled(tx: Tx, task: Task) -> bool:

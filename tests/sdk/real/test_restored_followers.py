@@ -26,7 +26,7 @@ def test_only_a_follower_that_is_safe_to_repeat_is_ready():
         for handle in handles:
             client.reconcile_task(handle.task_id, handle.task().revision, "SUCCEEDED", "The bank confirmed it.")
 
-        SettledAppTasks(app).run_once(client)
+        SettledAppTasks(app).watcher(client).run_once()
 
         states = {task.handler: task.state for task in client.list_tasks()}
         assert (states["unsafe"], states["safe"]) == (TaskState.UNKNOWN, TaskState.READY)

@@ -16,14 +16,10 @@ TASKS = {
 }
 """
 TASKS = program_source(__file__, "settled_aliases_tasks")
-SAVE_THE_MAIN_CURSOR = """
-from orbit_sdk.contrib.django.models import FeedPosition
-FeedPosition.objects.create(pk=1, cursor="main")
-"""
-PRINT_THE_MAIN_CURSOR_AFTER_AN_EVENT = program_source(__file__, "settled_aliases_print_the_main_cursor_after_an_event")
+SETTLE = program_source(__file__, "settled_aliases_settle")
 
 
-def test_the_worker_of_a_second_alias_leaves_the_main_cursor_alone(orbit_server, tmp_path):
+def test_the_worker_of_a_second_alias_runs_its_follow_up_task(orbit_server, tmp_path):
     for alias in ("default", "billing"):
         shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", policy="AGED")
         shutil.copy(tmp_path / "orbit.json", tmp_path / f"{alias}.json")
@@ -34,9 +30,8 @@ def test_the_worker_of_a_second_alias_leaves_the_main_cursor_alone(orbit_server,
     shell.write("settings.py", SETTINGS)
     manage = shell.write("manage.py", MANAGE)
     shell.python(manage, "migrate")
-    shell.python(manage, "shell", "--command", SAVE_THE_MAIN_CURSOR)
 
     with shell.in_background(manage, "orbit", "--backend", "billing"):
-        printed = shell.python(manage, "shell", "--verbosity", "0", "--command", PRINT_THE_MAIN_CURSOR_AFTER_AN_EVENT)
+        printed = shell.python(manage, "shell", "--verbosity", "0", "--command", SETTLE)
 
-    assert printed == "main\n"
+    assert printed == "SUCCEEDED SUCCEEDED\n"

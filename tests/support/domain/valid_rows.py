@@ -20,7 +20,10 @@ def an_id(number: int) -> str:
 VALID: dict[type[models.Model], Row] = {
     orbit.Application: {"application_id": an_id(1), "name": "app", "created_at": AT},
     orbit.FailureWatch: {"watch_id": 1, "namespace_id": an_id(2), "handler": "h", "expires_at": AT},
-    orbit.Failure: {"task_id": an_id(5), "queue_id": an_id(3), "watch_id": 1},
+    orbit.Ending: {
+        "ending_id": an_id(6), "namespace_id": an_id(2), "kind": "CELERY", "handler_ref": 1, "task_id": an_id(5),
+        "queue_id": an_id(3), "state": "FAILED", "revision": 3, "event_type": "FAILED",
+    },
     orbit.TaskTag: {"task_id": an_id(5), "namespace_id": an_id(2), "tag": "mailing"},
     orbit.TaskSequence: {
         "sequence_id": an_id(16), "namespace_id": an_id(2), "sequence_key": "ledger", "head_id": an_id(5),

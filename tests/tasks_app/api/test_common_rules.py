@@ -90,21 +90,14 @@ CASES = [
     Case("GET", "/v1/events", Action.TASKS_READ, 200),
     Case("GET", "/v1/recovery", Action.TASKS_READ, 200),
     Case("POST", "/v1/outbox:cancel", Action.TASKS_CANCEL, 200, {"tasks": [{"task_id": ABSENT}]}),
-    Case(
-        "POST",
-        "/v1/failures:watch",
-        Action.TASKS_READ,
-        200,
-        {"handlers": ["键"]},
-        further_actions=(Action.WORKERS_CONSUME,),
-    ),
-    Case(
-        "POST",
-        "/v1/failures:confirm",
-        Action.TASKS_READ,
-        200,
-        {"task_ids": [ABSENT]},
-        further_actions=(Action.WORKERS_CONSUME,),
+    *(
+        Case("POST", path, Action.TASKS_READ, 200, body, further_actions=(Action.WORKERS_CONSUME,))
+        for path, body in {
+            "/v1/endings:watch": {"kind": "SETTLEMENT", "handlers": ["键"]},
+            "/v1/endings:confirm": {"ending_ids": [ABSENT]},
+            "/v1/failures:watch": {"handlers": ["键"]},
+            "/v1/failures:confirm": {"task_ids": [ABSENT]},
+        }.items()
     ),
     Case("POST", "/v1/outbox:release", Action.TASKS_SUBMIT, 200, {"keys": ["k", "键"]}),
     Case("POST", "/v1/alerts:claim", Action.TASKS_READ, 200, further_actions=(Action.WORKERS_CONSUME,)),
@@ -300,7 +293,7 @@ def test_lists_show_nothing_of_another_namespace(caller: Caller, foreign_caller:
 
 @with_an_object
 def test_a_malformed_id_in_a_path_is_400(case: Case, caller: Caller):
-    for malformed in ("x", "0" * 31, "0" * 33, "A" * 32, "g" * 32, "0" * 31 + "%00") if case is CANCEL else ("x",):
+    for malformed in ("x", "0" * 31, "0" * 33, "A" * 32, "g" * 32, "0" * 31 + "%00") if case is CANCEL else ("%01",):
         case.call(caller, dict.fromkeys(NOTHING, malformed)).expect(400, "INVALID_ARGUMENT")
 
 

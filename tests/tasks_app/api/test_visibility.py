@@ -105,6 +105,8 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("GET", "/v1/ready-handlers"),
         Request("GET", "/v1/recovery"),
         Request("POST", "/v1/outbox:cancel", {"tasks": [{"task_id": f.id_of(running)}]}),
+        Request("POST", "/v1/endings:watch", {"kind": "CELERY"}),
+        Request("POST", "/v1/endings:confirm", {"ending_ids": ["0" * 32]}),
         Request("POST", "/v1/failures:watch", {"handlers": ["h"]}),
         Request("POST", "/v1/failures:confirm", {"task_ids": ["0" * 32]}),
         Request("POST", "/v1/outbox:release", {"keys": ["k"]}),
@@ -170,7 +172,8 @@ def test_no_action_alone_reveals_contents_that_it_could_not_read(site: Site):
     assert {request.operation for request in requests} == needed.keys()
     needed[Request("POST", "/v1/tasks:cancel").operation] = None  # It needs two actions, so each alone is refused.
     needed[Request("POST", "/v1/tasks:run-now").operation] = None
-    needed |= {Request("POST", f"/v1/failures:{verb}").operation: None for verb in ("watch", "confirm")}
+    for name in ("endings", "failures"):
+        needed |= {Request("POST", f"/v1/{name}:{verb}").operation: None for verb in ("watch", "confirm")}
     needed |= {request.operation: None for request in ALERT_REQUESTS}  # These also need two actions.
     callers = {action: Caller.of(tenant, actions=[action]) for action in Action}
     seen: set[tuple[Action, Action]] = set()
@@ -242,8 +245,8 @@ def test_no_operation_on_another_queue_changes_or_names_anything(tenant: Tenant,
             assert [task["code"] for task in answer.data["skipped"]] == ["PERMISSION_DENIED"]
             assert {one for one in foreign if one in text_of(answer)} == {request.body["tasks"][0]["task_id"]}
             continue
-        if request.path.startswith("/v1/failures:"):
-            assert answer.data == ({"task_ids": []} if request.path.endswith(":watch") else {})
+        if request.path.startswith(("/v1/endings:", "/v1/failures:")):
+            assert list(answer.data.values()) == ([[]] if request.path.endswith(":watch") else [])
             continue
         assert answer.status == 403 or request.method == "GET" or request.path.endswith(":batch") or (
             answer.data["keys" if request.path.endswith(":release") else "items"] == []

@@ -27,7 +27,6 @@ from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.worker_logging import set_up_logging
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.tasks.settled import read_to_end
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.json_output import use_json_output
 from orbit_sdk.worker.running.background import in_background
@@ -163,8 +162,6 @@ def _burst_of(task_worker: Worker, app: App | None, health: Health) -> Iterator[
     with OrbitClient.from_credentials(task_worker.credentials) as client:
         chores: list[Callable[[], object]] = []
         if app is not None:
-            # The background job that submits `on_settled` tasks may lag behind. This chore handles the remaining pages
-            # of the event feed, and submits those tasks.
-            handle_one_page = partial(SettledAppTasks(app).run_once, app.client)
-            chores.append(partial(read_to_end, handle_one_page))
+            # The background job that submits `on_settled` tasks may lag behind.
+            chores.append(SettledAppTasks(app).watcher(app.client).catch_up)
         yield Burst(client, task_worker, health, chores=chores)

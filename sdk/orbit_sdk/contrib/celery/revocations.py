@@ -68,7 +68,7 @@ def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) ->
     )
     unfinished = [delivery for delivery in with_these_ids if delivery.state in UNFINISHED]
     _cancel(unfinished, "revoked")
-    # A call that has joined a unique task keeps its message. Its cancel may leave the task running, and cause no event.
+    # A call that has joined a unique task keeps its message. Its cancel may leave the task running, without an ending.
     may_have_joined = with_these_ids.filter(state=State.WAITING, message__isnull=False).values_list("pk", flat=True)
     bulk.change(list(may_have_joined), partial(bulk.update, is_urgent=True, check_at=0.0))
     # Each remaining ID has either ended already, or has not been sent yet.
@@ -195,8 +195,8 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         found = cancels.find_entries([delivery.reference for delivery in batch])
         part = [_target_of(delivery, found.get(delivery.reference)) for delivery in batch]
         entry_by_target = {target: found[target] for target in part if target in found}
-        # The follower usually learns of a cancel from Orbit's events. An unsent entry may never become a task, and
-        # would then cause no event. So `check_at` schedules a check of its delivery. For a few entries,
+        # The follower usually learns of a cancel from Orbit's endings. An unsent entry may never become a task, and
+        # would then cause no ending. So `check_at` schedules a check of its delivery. For a few entries,
         # that is at once (0). For many, it is later, so that the relay can deal with them first.
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS

@@ -1,6 +1,6 @@
 """Schemas of the HTTP requests that workers send.
 
-In order, they check for due tasks, shorten the waits of postponed tasks, list failed tasks, confirm that those were
+In order, they check for due tasks, shorten the waits of postponed tasks, list endings, confirm that those were
 handled, prune an outbox and claim alerts.
 
 The first argument of `request_object` lists the required members. The `HELLO_…` limits are those of the message with
@@ -11,8 +11,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from tasks_app import limits
+from tasks_app.api.description.schema_components.common import STATE
 from tasks_app.domain.alerts import relaying
-from tasks_app.shared import failures
+from tasks_app.shared import endings
 from tasks_app.shared.outbox.pruning import KEYS_MAX
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -21,9 +22,11 @@ from tasks_app.wire.json_schema import (
     array_of,
     described,
     integer,
+    nullable,
     one_of,
     ref,
     request_object,
+    response_object,
 )
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
@@ -46,13 +49,31 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         delay_ms=described(integer(0, limits.HORIZON_MS_MAX), "Until the first task is due. 0 by default."),
         interval_ms=described(integer(0, limits.HORIZON_MS_MAX), "Between two tasks. 0 by default."),
     ),
+    "EndingWatch": request_object(
+        ["kind"],
+        kind=one_of(map(str, endings.EndingKind)),
+        handlers=described({**array_of(STRING), "maxItems": endings.HANDLERS_MAX}, "Not for the kind `CELERY`."),
+        skipped_handlers=described({**array_of(STRING), "maxItems": endings.HANDLERS_MAX}, "Only for `CELERY`."),
+        after=described(ref("Id"), "Lists only later endings, so that a worker can leave some. Not for `CELERY`."),
+    ),
+    "Ending": response_object(
+        ending_id=ref("Id"),
+        task_id=ref("Id"),
+        handler=STRING,
+        state=STATE,
+        revision=ref("Revision"),
+        event_type=described(nullable(STRING), "The type of the event that caused it. Null for a `FAILURE`."),
+    ),
+    "EndingConfirmation": request_object(
+        ["ending_ids"], ending_ids={**array_of(ref("Id")), "minItems": 1, "maxItems": endings.ENDINGS_MAX}
+    ),
     "FailureWatch": request_object(
         ["handlers"],
-        handlers={**array_of(STRING), "maxItems": failures.HANDLERS_MAX},
+        handlers={**array_of(STRING), "maxItems": endings.HANDLERS_MAX},
         after=described(ref("Id"), "Lists only later tasks, so that a worker can leave failures unconfirmed."),
     ),
     "FailureConfirmation": request_object(
-        ["task_ids"], task_ids={**array_of(ref("Id")), "minItems": 1, "maxItems": failures.FAILURES_MAX}
+        ["task_ids"], task_ids={**array_of(ref("Id")), "minItems": 1, "maxItems": endings.FAILURES_MAX}
     ),
     "OutboxKeys": request_object(["keys"], keys={**array_of(STRING), "maxItems": KEYS_MAX}),
     "AlertClaim": request_object(

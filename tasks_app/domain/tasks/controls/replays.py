@@ -21,8 +21,7 @@ from tasks_app.databases.transactions import (
 )
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.cancels.cancellation import add_cancel
-from tasks_app.domain.tasks.ledger import restored
-from tasks_app.domain.tasks.ledger.failure_watches import UNDONE_REPLAY
+from tasks_app.domain.tasks.ledger import restored, watches
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.queries.reads import TaskView
@@ -46,7 +45,7 @@ from tasks_app.limits import (
     PLACEHOLDER_EXPIRES_IN_MS,
     RETRY_ATTEMPTS_MAX,
 )
-from tasks_app.models import Child, Failure, Operation, Task, Wait
+from tasks_app.models import Child, Operation, Task, Wait
 from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.shared.messages import NO_SUCH_TASK
@@ -308,10 +307,10 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
             sequences.lock(tx, [sequences.sequence_id(source.namespace_id, source.sequence_key)])
             sequences.hand_over(tx, new.task_id, source_id)
         ledger = Ledger(tx)
-        add_cancel(ledger, new, reason=UNDONE_REPLAY, actor=actor)
+        add_cancel(ledger, new, reason="the replay was undone", actor=actor)
         ledger.flush()
         # The cancel must not trigger `on_failure`, which has already been told of the original's failure.
-        Failure.objects.filter(pk=new.task_id).delete()
+        watches.forget_failure(new.task_id)
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
         ledger.flush()
 

@@ -35,7 +35,7 @@ from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.holds import Holds
 from tasks_app.domain.limits.quotas import counter_statements
-from tasks_app.domain.tasks.ledger import failure_watches
+from tasks_app.domain.tasks.ledger import watches
 from tasks_app.domain.tasks.ledger.statements import TaskUpdate, update_attempts, update_tasks
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.records import inquiry_rows, tags
@@ -104,6 +104,7 @@ class Ledger:
         self._hints: list[Hint] = []
         self._ended: list[Ended] = []  # for the metrics and the log
         self._failed: list[str] = []  # the tasks to report to failure watches
+        self._endings: list[tuple[EventRow, int]] = []  # the events of ended and UNKNOWN tasks, with `handler_ref`
         self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns, by task
         self._counted: list[_CountedEvent] = []
 
@@ -292,7 +293,7 @@ class Ledger:
                 self.note(task, changes={"available_at": available_at})
 
     def _history_writes(self) -> list[Query]:
-        """Returns the statements that write the attempts, the events, the watched failures and the tags' rows."""
+        """Returns the statements that write the attempts, the events, the endings and the tags' rows."""
         writes: list[Query] = []
         if self._begun:
             columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
@@ -300,8 +301,7 @@ class Ledger:
         writes += [update_attempts(self.tx, rows) for rows in self._attempts.values()]
         if self._events:
             writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
-        if self._failed:
-            writes.append(failure_watches.record_statement(self.tx, self._failed))
+        writes += watches.record_statements(self.tx, self._endings, self._failed)
         if self._tag_rows:
             writes.append(tags.update_statement(self.tx, self._tag_rows))
         # Combined writes may run in any order, so they stay separate if two of them concern the same attempt.
@@ -407,6 +407,8 @@ class Ledger:
             data=json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None,
         )
         self._events.append(row)
+        if row.state in FINAL_STATES or row.state == TaskState.UNKNOWN:
+            self._endings.append((row, task.handler_ref))
         self._hint_about(task, HintKind.TASK_CHANGED, detail=row.state)
         if row.state in FINAL_STATES:
             self._erase_if_sensitive(task)

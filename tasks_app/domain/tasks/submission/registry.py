@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.tasks.ledger import watches
 from tasks_app.domain.tasks.queries.reads import TaskView
 
 Handler = tuple[str, str]  # name, version
@@ -81,6 +82,7 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
     if missing:
         _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
         refs = run_transaction(read)
+    watches.remember_versions({ref: version for (_, version), ref in refs.items()})
     if not with_steps:  # The cache serves new tasks, so it has only the rows without steps.
         if len(_cache) > _CACHE_SIZE_MAX:
             _cache.clear()

@@ -135,18 +135,17 @@ def delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     for namespace_id, count in dead_letters.items():
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", namespace_id, namespace_id=namespace_id, data=data)
-    delete_failures = delete_statement("orbit_failure", "task_id", list(deleted_ids))
-    return delete_locked_tasks(tx, tasks, run_first=[delete_failures])
+    return delete_locked_tasks(tx, tasks)
 
 
-def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequence[Query]) -> int:
+def delete_locked_tasks(tx: Tx, tasks: Sequence[ExpiredTask], *, run_first: Sequence[Query] = ()) -> int:
     """Deletes the tasks and the rows that belong to them in one round trip, and returns the number of tasks."""
     task_ids = [task.task_id for task in tasks]
     tagged_ids = [task.task_id for task in tasks if task.tags is not None]
     statements = list(run_first)
     if tagged_ids:
         statements.append(delete_statement("orbit_task_tag", "task_id", tagged_ids))
-    for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry", "orbit_descendant"):
+    for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry", "orbit_descendant", "orbit_ending"):
         statements.append(delete_statement(table, "task_id", task_ids))
     statements.append(delete_statement("orbit_child", "child_id", task_ids))
     statements.append(delete_statement("orbit_pruned_children", "parent_id", task_ids))

@@ -131,6 +131,10 @@ def test_the_follower_holds_no_rows_while_it_waits_for_a_purge(web):
     assert web("purge_while_follower_waits()") == [1, ["REVOKED"]]
 
 
+def test_a_follower_leaves_the_endings_of_another_projects_tasks_to_that_project(web):
+    assert web("follow_with_other_code()") == [1, 0]
+
+
 def test_a_real_worker_is_purged_inspected_and_told_to_terminate(project, web):
     def wait_for(expression):
         eventually(lambda: web(expression) is True, timeout=SECONDS)

@@ -542,7 +542,7 @@ def test_a_worker_serves_all_queues_and_tasks_of_the_project(orbit: InMemoryOrbi
 
     assert project.queues == ["default", "email"]
     assert {"add", "send", "charge"} <= {path.rpartition(".")[2] for path in project.tasks}
-    assert project.uses_on_settled
+    assert project.names_with("on_settled")
 
 
 def test_the_policy_may_be_in_any_letter_case(no_orbit: None) -> None:

@@ -3,12 +3,13 @@
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks.ledger import failure_watches
+from tasks_app.domain.tasks.ledger import watches
 from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import NEVER
+from tasks_app.shared.endings import EndingKind
 from tasks_app.states import TaskState as S
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.overdue import outlast_its_limit
@@ -56,13 +57,13 @@ def test_it_keeps_its_unique_key_and_succeeds(tenant, limit, retry):
 @retries
 @pytest.mark.parametrize("timeout_ms", [None, 1500, 60_000])
 def test_finished_work_is_not_reported_as_expired(tenant, retry, timeout_ms):
-    failure_watches.watch(tenant.principal, ["h"])
+    watches.watch(tenant.principal, EndingKind.FAILURE, ["h"])
     task = f.running(tenant, retry=retry, attempt_timeout_ms=timeout_ms, **DEADLINE)
 
     outlast_its_limit(task)
 
     assert f.finish(task).state is S.SUCCEEDED
-    assert failure_watches.watch(tenant.principal, ["h"]) == []
+    assert watches.watch(tenant.principal, EndingKind.FAILURE, ["h"]) == []
 
 
 @pytest.mark.parametrize(("fields", "state"), [(DEADLINE, S.EXPIRED), (TIMEOUT | {"resource_key": "r"}, S.READY)])

@@ -3,7 +3,7 @@
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks.ledger import failure_watches
+from tasks_app.domain.tasks.ledger import watches
 from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
 from tasks_app.domain.tasks.queries import wait_reasons
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
@@ -12,6 +12,7 @@ from tasks_app.models import Attempt, Task, TaskSequence
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import NEVER
+from tasks_app.shared.endings import EndingKind
 from tasks_app.states import TaskState as S
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.dead_letters import dismiss, replay
@@ -34,7 +35,7 @@ def offered(tenant):
 @pytest.mark.parametrize("retry", [NEVER, f.SAFE_AT_ONCE], ids=["once", "retry"])
 @pytest.mark.parametrize("limit", LIMITS)
 def test_a_head_that_outlasts_its_limit_keeps_its_place_and_keys_and_succeeds(tenant, limit, retry):
-    failure_watches.watch(tenant.principal, ["h"])
+    watches.watch(tenant.principal, EndingKind.FAILURE, ["h"])
     head = f.running(tenant, retry=retry, resource_key="r", unique_key="u", **LIMITS[limit], **K)
     behind, with_its_key = f.submit(tenant, **K), f.submit(tenant, resource_key="r")
 
@@ -45,7 +46,7 @@ def test_a_head_that_outlasts_its_limit_keeps_its_place_and_keys_and_succeeds(te
 
     assert f.finish(head).state is S.SUCCEEDED
     assert set(offered(tenant)) == {behind, with_its_key}
-    assert (reporting_workers([f.id_of(head)]), failure_watches.watch(tenant.principal, ["h"])) == ({}, [])
+    assert (reporting_workers([f.id_of(head)]), watches.watch(tenant.principal, EndingKind.FAILURE, ["h"])) == ({}, [])
 
 
 @pytest.mark.parametrize(("limit", "state"), [("deadline", S.EXPIRED), ("timeout", S.READY)])

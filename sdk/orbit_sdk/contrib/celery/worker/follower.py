@@ -6,14 +6,15 @@ compare it with the task, and tell Celery what is missing. It also deletes the r
 
 Each delivery's `check_at` says when it is next settled. A round of the follower has three steps:
 
-1. It settles the deliveries that are due. Urgent checks come first. Routine checks, which every delivery gets at
-   growing intervals, cover outbox entries that Orbit refused and events that no worker read.
-2. It reads Orbit's event feed, and makes an urgent check due for each task that has ended without a stored success.
+1. It reads the endings that Orbit has recorded. It deletes the delivery of each task whose success is stored, and makes
+   an urgent check due for the others.
+2. It settles the deliveries that are due. Urgent checks come first. Routine checks, which every delivery gets at
+   growing intervals, cover what has no ending, such as an outbox entry that Orbit refused.
 3. If many tasks were canceled at once, it stores their results as a *batch*, through `mass_cancels.py`.
 
 Before it settles a delivery, a follower *claims* it by setting `check_at` to a time in the future. This is not Orbit's
 claim of a task: it only keeps other followers away from the row. The claim lasts while the row has that exact value. A
-new event resets `check_at`, and so ends the claim. If the follower dies, the check becomes due again.
+new ending resets `check_at`, and so ends the claim. If the follower dies, the check becomes due again.
 """
 
 import logging
@@ -35,20 +36,20 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 from orbit_sdk.contrib.celery.worker import mass_cancels
 from orbit_sdk.contrib.celery.worker.settling import NextCheck, Settlement
 from orbit_sdk.contrib.django.leases import Lease, job_name
-from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
+from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.pooling import job_connection, release_connections, release_pooled_connections
+from orbit_sdk.contrib.django.pooling import release_connections, release_pooled_connections
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound
-from orbit_sdk.limits import PAGE_LIMIT_MAX
-from orbit_sdk.models.events import Event
-from orbit_sdk.states import ENDS, EventType, TaskState
-from orbit_sdk.tasks.settled import pause_after, read_feed
+from orbit_sdk.shared.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
+from orbit_sdk.states import EventType, TaskState
+from orbit_sdk.tasks import endings
+from orbit_sdk.tasks.endings import Ending
 
 _log = logging.getLogger("orbit_sdk.celery")
-POSITION_ID = 2**33  # the key of the follower's `FeedPosition`, above those that `on_settled` uses
-WAIT_MS = 1000  # how long a request for events waits if there are none
+IDLE_SECONDS = 1.0  # between two rounds, if the last one found no ending
+BUSY_SECONDS = 0.5  # the same if it found some, so that they gather into fewer requests
 URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two rounds of routine checks, so that a large backlog costs little
@@ -57,6 +58,7 @@ YIELD_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to
 PRUNE_SECONDS = 3600.0  # between two deletions of old revocations, the rows that record Celery's `revoke()` calls
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
+_MAY_NOT_HAVE_RUN = (TaskState.CANCELED, TaskState.EXPIRED)
 _DUE_NOW = 0.0  # a `check_at` that is due at once, before all others
 # The bounds of the time until the next check, in seconds. Within them, it grows with the delivery's age.
 _PAUSES = {
@@ -76,11 +78,12 @@ class Follower:
         self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0  # the monotonic time of the next round of routine checks
         self._prune_at = 0.0  # the same, for pruning revocations
+        self._foreign: list[str] = []  # the names of the tasks whose endings are left to other followers
         # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is claimed.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
 
     def run(self, stopping: threading.Event) -> None:
-        """Follow the event feed and run the due checks, until `stopping` is set."""
+        """Read the endings and run the due checks, until `stopping` is set."""
         next_round = partial(self._run_round_or_stand_by, stopping)
         with closing(self._lease):
             poll(
@@ -100,66 +103,60 @@ class Follower:
         return pause
 
     def _run_round(self, stopping: threading.Event) -> float:
-        """Settle due deliveries, read a page of events, and settle a batch. Return the seconds until the next round."""
+        """Read a page of endings, settle due deliveries, and settle a batch. Return the seconds to the next round."""
+        ending_count = self._read_endings()
         has_more_checks = self._settle_due(stopping)
-        is_behind = has_more_checks or bool(self._batches)
-        event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
+        is_behind = has_more_checks or bool(self._batches) or ending_count == ENDINGS_MAX
         # While the relay delivers a mass cancel, new tasks wait in the outbox. This job then slows down, so that the
         # relay finishes sooner.
         must_slow_down = bool(self._batches) and revocations.is_relay_behind()
-        # A canceled task counts in its queue's length until its event has been read. So the slow work of a batch waits
-        # until no events are left.
-        has_read_all_events = event_count < PAGE_LIMIT_MAX
-        if has_read_all_events:
+        # A canceled task counts in its queue's length until its ending has been read. So the slow work of a batch waits
+        # until no endings are left.
+        if ending_count < ENDINGS_MAX:
             self._settle_batch()
         if must_slow_down:
             return YIELD_SECONDS
-        return 0.0 if is_behind else pause_after(event_count)
+        if is_behind:
+            return 0.0
+        return BUSY_SECONDS if ending_count else IDLE_SECONDS
 
     def catch_up(self) -> None:
-        """Read events and settle deliveries until nothing urgent is left. A `--burst` worker calls this, not `run`."""
+        """Read endings and settle deliveries until nothing urgent is left. A `--burst` worker calls this, not `run`."""
         never_stopping = threading.Event()
-        has_more = True
-        while has_more:
-            has_more_events = self._read_events(wait_ms=None) >= PAGE_LIMIT_MAX
-            has_more = has_more_events or self._settle_batch() or self._settle_due(never_stopping)
+        while self._read_endings() == ENDINGS_MAX or self._settle_batch() or self._settle_due(never_stopping):
+            pass
 
-    def _read_events(self, *, wait_ms: int | None) -> int:
-        """Handle the next page of the event feed, store the new position, and return the number of events."""
-        positions = FeedPosition.objects.using(entries.database())
-        cursor = positions.get_or_create(pk=POSITION_ID)[0].cursor
-        release_pooled_connections()
-        with job_connection.returned():  # Other jobs can use the shared connection during the long poll.
-            page, _ = read_feed(self._client, cursor or None, wait_ms=wait_ms)  # The stored cursor is "" at first.
-        if page.next_cursor != cursor:
-            endings = [event for event in page.items if event.state in ENDS or event.state is TaskState.UNKNOWN]
-            self._handle_endings(endings)
-            positions.filter(pk=POSITION_ID, cursor=cursor).update(cursor=page.next_cursor)
-        return len(page.items)
+    def _read_endings(self) -> int:
+        """Handle and confirm a page of endings, and return their number."""
+        page = endings.watch(self._client, EndingKind.CELERY, skipped_handlers=self._foreign)
+        if page:
+            self._handle_endings(page)
+            # If a task has run although this code lacks it, its endings belong to another project or release.
+            have_run = {ending.handler for ending in page if ending.state not in _MAY_NOT_HAVE_RUN}
+            self._foreign += sorted(have_run.difference(self._app.tasks))[: HANDLERS_MAX - len(self._foreign)]
+            endings.confirm(self._client, [ending for ending in page if ending.handler not in self._foreign])
+        return len(page)
 
-    def _handle_endings(self, events: Sequence[Event]) -> None:
-        """Act on the events of tasks that have ended or become UNKNOWN.
-
-        Delete the deliveries that agree with a success, and make an urgent check due for the others.
-        """
-        latest_events = {event.task_id: event for event in events}
-        canceled_task_ids = {task_id for task_id, event in latest_events.items() if event.type is EventType.CANCELED}
+    def _handle_endings(self, page: Sequence[Ending]) -> None:
+        """Delete the deliveries that agree with a success, and make an urgent check due for the others."""
+        latest = {ending.task_id: ending for ending in sorted(page, key=lambda ending: int(ending.revision))}
+        canceled_task_ids = {ending.task_id for ending in latest.values() if ending.event_type is EventType.CANCELED}
         if len(canceled_task_ids) >= revocations.BATCH_MIN:
             for task_id in self._add_batch(canceled_task_ids):
-                del latest_events[task_id]
+                del latest[task_id]
         agreeing_references: set[str] = set()
         references_to_check: set[str] = set()
         linked_task_ids: set[str] = set()
-        linked = Delivery.objects.filter(task_id__in=latest_events).values_list("reference", "task_id", "state")
+        linked = Delivery.objects.filter(task_id__in=latest).values_list("reference", "task_id", "state")
         for reference, task_id, state in linked:
             linked_task_ids.add(task_id)
-            has_succeeded = latest_events[task_id].state is TaskState.SUCCEEDED
+            has_succeeded = latest[task_id].state is TaskState.SUCCEEDED
             if has_succeeded and state in (State.SUCCESS, State.IGNORED):
                 agreeing_references.add(reference)
             else:
                 references_to_check.add(reference)
-        for task_id in latest_events.keys() - linked_task_ids:
-            unlinked_reference = self._reference_if_never_begun(latest_events[task_id])
+        for task_id in latest.keys() - linked_task_ids:
+            unlinked_reference = self._reference_if_never_begun(latest[task_id])
             if unlinked_reference is not None:
                 references_to_check.add(unlinked_reference)
         if agreeing_references:
@@ -175,7 +172,6 @@ class Follower:
         rows = _outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True)
         entry_by_reference = {reference_of(row.key): row for row in rows}
         claimed_until = time.time() + BATCH_SECONDS
-        # This includes Django tasks, which have no delivery and so need nothing.
         handled_task_ids = {row.task_id for row in entry_by_reference.values()}
 
         def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
@@ -213,16 +209,15 @@ class Follower:
         bulk.change(entry_ids, partial(_end_claim, claimed_until))
         return True
 
-    def _reference_if_never_begun(self, event: Event) -> str | None:
-        """Fetch the event's task, and return the reference in its payload. Return None unless it is a Celery task.
+    def _reference_if_never_begun(self, ending: Ending) -> str | None:
+        """Fetch the task, and return the reference in its payload, if it has one.
 
         A delivery learns its task's ID from the first attempt. So if a task was canceled before any attempt, only its
-        payload leads to the delivery. No request is made for a task that has succeeded, which has had an attempt, or
-        for one that debounce has superseded, which cannot be a Celery task.
+        payload leads to the delivery. No request is made for a task that has succeeded, which has had an attempt.
         """
-        if event.type is not EventType.SUCCEEDED and "superseded_by" not in (event.data or {}):
+        if ending.event_type is not EventType.SUCCEEDED:
             with suppress(NotFound):  # The task was pruned.
-                return reference_in(task_with_payload(self._client, event.task_id).payload)
+                return reference_in(task_with_payload(self._client, ending.task_id).payload)
         return None
 
     def _settle_due(self, stopping: threading.Event) -> bool:
@@ -246,7 +241,7 @@ class Follower:
         """Claim and settle one delivery. Then delete it, or schedule its next check."""
         row = Delivery.objects.filter(reference=reference)
         claimed_until = time.time() + CLAIM_SECONDS
-        # The update finds no row if another follower, or a new event, has changed `check_at`.
+        # The update finds no row if another follower, or a new ending, has changed `check_at`.
         is_claimed = row.filter(check_at=check_at).update(check_at=claimed_until)
         if not is_claimed:
             return
@@ -266,7 +261,7 @@ class Follower:
         shortest, longest = _PAUSES[next_check]
         age = abs(time.time() - delivery.starts_at)
         pause = min(max(shortest, age / 2), longest)
-        # If an event was read meanwhile, it has replaced the claim, and its urgent check must stay.
+        # If an ending was read meanwhile, it has replaced the claim, and its urgent check must stay.
         row.filter(check_at=claimed_until).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
 
 
@@ -276,7 +271,7 @@ def _outbox() -> QuerySet[OutboxEntry]:
 
 def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
     """Schedule the next checks of a batch: after retention for the settled deliveries, and now for the others."""
-    # An event that was read meanwhile has reset `check_at`, and that urgent check must stay.
+    # An ending that was read meanwhile has reset `check_at`, and that urgent check must stay.
     claimed = [delivery for delivery in locked if delivery.check_at == claimed_until]
     settled = [delivery for delivery in claimed if _is_settled(delivery)]
     unsettled = [delivery for delivery in claimed if not _is_settled(delivery)]

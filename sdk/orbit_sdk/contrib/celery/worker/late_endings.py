@@ -74,8 +74,8 @@ def wait_out_outage(ended_at: float) -> bool:
 def alert_follower(ctx: Context) -> None:
     """Make the follower check the delivery at once, if the attempt has lost its lease.
 
-    The follower may have seen the task become UNKNOWN before the ending was stored. Storing the ending causes no event
-    in Orbit, so the follower would not look again until its next routine check.
+    The follower may have seen the task become UNKNOWN before the ending was stored. Storing it changes nothing in
+    Orbit, so the follower would not look again until its next routine check.
     """
     if ctx.cancel_reason != "LEASE_LOST":
         return

@@ -115,7 +115,7 @@ class Settlement:
             return NextCheck.NEVER
         if not delivery.task_id and not delivery.has_ended:
             is_linked = deliveries.link(delivery, task.task_id)  # It stores the task's ID, unless the row has changed.
-            # The task may have ended just now, when its event could not yet find the delivery by ID. So read it again.
+            # The task may have ended just now, when its ending could not yet find the delivery by ID. So read it again.
             return self._compare() if is_linked else NextCheck.SOON
         current_id = task.replayed_as or task.task_id
         if current_id != delivery.task_id:  # The task has been replayed, so the delivery moves to the replay.

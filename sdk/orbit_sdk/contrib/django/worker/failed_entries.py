@@ -21,14 +21,14 @@ from orbit_sdk.contrib.django.models import CANCELING, FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.shared.failures import WATCH_PERIOD
+from orbit_sdk.shared.endings import WATCH_PERIOD
 
 # How far a position stays behind the present. Without USE_TZ, the entries' times go back by an hour when daylight
 # saving time ends, so the overlap must be longer than that.
 OVERLAP = timedelta(hours=2)
 PAUSE_RATIO = 100  # A search may read all canceled entries, so the next one waits this many times as long as it took.
 PAUSE_SECONDS_MAX = 60.0
-# `on_settled` and the Celery integration also keep rows in `FeedPosition`. Their primary keys are below this one.
+# The rows of `FeedPosition` with lower primary keys are unused cursors of releases before 2.0.
 _POSITION_IDS_FROM = 2**34
 
 

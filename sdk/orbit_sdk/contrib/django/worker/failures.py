@@ -1,20 +1,10 @@
-"""Enqueues a project's `on_failure` tasks (docs/internals/decisions/on-failure.md).
-
-A worker *watches* the names of the tasks that have the option, which makes Orbit record their failures. A background
-job then calls `FailedTasks.check` regularly, which does this for each failure:
-
-1. It reads the failed task, with its arguments.
-2. It *follows* the failure: it enqueues the `on_failure` task, the *follower*, with the same arguments.
-3. It confirms the failure, so that Orbit stops listing it.
-
-The follower's idempotency key prevents a duplicate after a crash, or when several processes handle the same failure.
+"""Enqueues a project's `on_failure` tasks, the *followers*, with the arguments of the calls that have failed.
 
 A call can also fail in the outbox, before Orbit has a task. `failed_entries` finds those, and they are followed too.
 A refused entry can be canceled afterwards. That call has failed already, so its cancel is not followed.
 """
 
 import logging
-import time
 from collections.abc import Callable, Collection
 from datetime import UTC
 from functools import partial
@@ -24,7 +14,6 @@ from django.db import Error as DatabaseError
 from django.db.models import Q
 
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.on_failure import details_for, follower_of
 from orbit_sdk.contrib.django.defining.payloads import declared_task, read_payload
@@ -38,19 +27,16 @@ from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
-from orbit_sdk.encoding.wire import Answer, post, without_none
-from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.shared.failures import FAILURES_MAX, HANDLERS_MAX
+from orbit_sdk.shared.endings import EndingKind
 from orbit_sdk.states import TaskState
-from orbit_sdk.tasks.postponed import Postponed
+from orbit_sdk.tasks.endings import Ending, Postponed, Watcher
 from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
-# The time between two checks. Only the process that holds the job's lease checks, and the lease lasts longer than this.
-CHECK_SECONDS = 3.0
 
 
 class _Failure(NamedTuple):
@@ -75,43 +61,35 @@ class FailedTasks:
         self._client = client
         self._backend = orbit_backend(alias)
         self._entries = FailedEntries(destination_of(alias))
-        # `Postponed.attempt` enqueues a follower and returns whether that worked. If not, it keeps the follower in
+        # `Postponed.attempt` enqueues an entry's follower and returns whether that worked. If not, it keeps it in
         # memory for `retry_due`. An outage of the outbox's database is raised instead.
         self._postponed = Postponed(check_outbox_database)
-        self._due_at = 0.0
+        self._restored = RestoredEntries(client)  # tells which followers may have run before a restore from a backup
+        self._watcher = Watcher(client, EndingKind.FAILURE, watched, self._follow_task, check_outbox_database)
 
     def watch(self) -> None:
         """Have failures recorded from now on. Raises ConfigError if Orbit cannot do that for this worker."""
         try:
-            self._unconfirmed()  # Asking for the failures starts the watches.
+            self._watcher.unconfirmed()  # Asking for the failures starts the watches.
         except PermissionDenied as error:
             raise ConfigError(f"on_failure needs a credential with tasks:read and workers:consume: {error}") from None
+        self._entries.watch(self.watched())
 
-    def check(self) -> float:
-        """Handle some failures if that is due, and return the seconds until the next check."""
-        now = time.monotonic()
-        if now >= self._due_at:
-            count = self.run_once(with_outbox=self._entries.is_due)
-            if count < FAILURES_MAX:  # After a full page, the next check is due at once.
-                self._due_at = now + CHECK_SECONDS
-        return max(0.0, self._due_at - time.monotonic())
+    def run_once(self, *, is_routine: bool = False) -> int:
+        """Handle one page of Orbit's failures and those in the outbox, and return how many there were.
 
-    def catch_up(self) -> None:
-        """Handle failures until no full page is left."""
-        while self.run_once() >= FAILURES_MAX:
-            pass
-
-    def run_once(self, *, with_outbox: bool = True) -> int:
-        """Handle one page of Orbit's failures and those in the outbox, and return how many there were."""
+        A routine check leaves out the outbox if its last search was slow.
+        """
         if not self.watched():
             return 0
-        restored = RestoredEntries(self._client)  # tells which followers may have run before a restore from a backup
+        self._entries.watch(self.watched())
+        self._restored = RestoredEntries(self._client)  # A new one asks again whether there has been a recovery.
         self._postponed.retry_due()
-        count = self._follow_tasks(restored)
-        if with_outbox:
+        count = self._watcher.run_once()
+        if self._entries.is_due or not is_routine:
             for entry in self._entries.new():
-                name = _follower_name(entries.reference_of(entry.key))
-                self._postponed.attempt(name, partial(self._follow_entry, entry, restored))
+                name = f"on_failure task of task {entries.reference_of(entry.key)}"
+                self._postponed.attempt(name, partial(self._follow_entry, entry))
                 count += 1
             # `advance` moves the stored time from which failed entries are searched. Postponed followers are lost in a
             # crash, and their entries must then be found again. So that time stays while any follower is postponed.
@@ -119,59 +97,23 @@ class FailedTasks:
                 self._entries.advance()
         return count
 
-    def _follow_tasks(self, restored: RestoredEntries) -> int:
-        """Enqueue the followers for one page of Orbit's failures. Return the page's length, or 0 if nothing was new.
-
-        A failure whose follower had to be postponed stays unconfirmed, so Orbit keeps listing it. Pages that have only
-        such failures are skipped, or they would hide the newer ones.
-        """
-        page = self._unconfirmed()
-        while len(page) == FAILURES_MAX and all(map(self._is_postponed, page)):
-            page = self._unconfirmed(after=page[-1])
-        new_ids = [task_id for task_id in page if not self._is_postponed(task_id)]
-        followed_ids = []
-        for task_id in new_ids:
-            enqueue_follower = partial(self._follow_task, task_id, restored)
-            if self._postponed.attempt(_follower_name(task_id), enqueue_follower):
-                followed_ids.append(task_id)
-        if followed_ids:
-            self._client.call(post("/v1/failures:confirm", {"task_ids": followed_ids}, lambda answer: None))
-        return len(page) if new_ids else 0
-
-    def _is_postponed(self, task_id: str) -> bool:
-        return _follower_name(task_id) in self._postponed
-
-    def _follow_task(self, task_id: str, restored: RestoredEntries) -> None:
-        try:
-            task = task_with_payload(self._client, task_id)
-        except NotFound:
-            _log.error("The on_failure task of task %s is skipped: retention has deleted that task.", task_id)
-            return
+    def _follow_task(self, ending: Ending, task: Task) -> bool:
         entry = _entry_of_canceled(task)
         if entry is None or not entry.is_refusal_reported:
-            self._follow(_failure_of_task(task, entry, restored))
+            self._follow(_failure_of_task(task, entry, self._restored))
+        return True
 
-    def _follow_entry(self, entry: OutboxEntry, restored: RestoredEntries) -> None:
+    def _follow_entry(self, entry: OutboxEntry) -> None:
         is_canceled = entry.error_code in (CANCELED, CANCEL_REFUSED)
         if is_canceled and entry.is_refusal_reported:
             return
-        self._follow(_failure_of_entry(entry, restored))
+        self._follow(_failure_of_entry(entry, self._restored))
         if not is_canceled:
             # The entry may have been canceled since it was read. If it was resent instead, it can fail again.
             is_not_resent = Q(updated_at=entry.updated_at) | Q(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
             OutboxEntry.objects.using(entries.database()).filter(is_not_resent, pk=entry.pk).update(
                 is_refusal_reported=True
             )
-
-    def _unconfirmed(self, *, after: str | None = None) -> list[str]:
-        """Start or renew the watches, and return a page of the IDs of failed tasks that no worker has confirmed."""
-        names = sorted(self.watched())
-        task_ids = []
-        for first in range(0, len(names), HANDLERS_MAX):
-            document = without_none({"handlers": names[first : first + HANDLERS_MAX], "after": after})
-            task_ids += self._client.call(post("/v1/failures:watch", document, _read_task_ids))
-        self._entries.watch(names)  # Watch for failures in the outbox too.
-        return sorted(task_ids)[:FAILURES_MAX]
 
     def _follow(self, failure: _Failure) -> None:
         """Enqueue the failure's follower, unless the outbox has it. Raise an error only if a retry may fix it."""
@@ -221,20 +163,10 @@ class FailedTasks:
             follower.enqueue(*args, **kwargs)
 
 
-def _follower_name(failure_id: str) -> str:
-    """Return the name under which `Postponed` keeps and logs a failure's follower."""
-    return f"on_failure task of task {failure_id}"
-
-
 def check_outbox_database() -> None:
     """Raise DatabaseError if no follow-up task can be written at present."""
     # Any cheap query will do. Its result does not matter.
     OutboxEntry.objects.using(entries.database()).filter(pk=0).exists()
-
-
-def _read_task_ids(answer: Answer) -> list[str]:
-    task_ids: list[str] = answer.member("task_ids", list[str])
-    return task_ids
 
 
 def _failure_of_task(task: Task, entry: OutboxEntry | None, restored: RestoredEntries) -> _Failure:

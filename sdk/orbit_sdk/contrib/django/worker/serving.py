@@ -28,18 +28,16 @@ from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.burst import BurstOutbox, with_database
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
-from orbit_sdk.contrib.django.worker.failures import FailedTasks
+from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
 from orbit_sdk.contrib.django.worker.queue_limits import apply_limits, report_unlisted_limits
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
 from orbit_sdk.contrib.django.worker.schedules import project_schedules
-from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
 from orbit_sdk.contrib.django.worker.unserved import UnservedTasks
 from orbit_sdk.credentials import LookupDenied
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
-from orbit_sdk.tasks.settled import read_to_end
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
 from orbit_sdk.worker.running.background import Job, in_background
 from orbit_sdk.worker.supervision.burst import Burst
@@ -100,10 +98,8 @@ class ProjectService:
         one whose relay runs. `is_saturated` tells the relay whether all of the worker's slots are busy. `is_draining`
         tells the lease whether the command is stopping.
         """
-        settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
-            # This job enqueues the `on_settled` and `on_failure` tasks.
-            partial(settled.run, followed=self._tasks.names_with_on_settled, failures=self._failures()),
+            self._follow_ups(has_relay=has_relay).run,  # It enqueues the `on_settled` and `on_failure` tasks.
             # These two report unknown outcomes, and mail ADMINS about failures. Each needs its own `AdminMail`.
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
@@ -135,13 +131,8 @@ class ProjectService:
             lambda: sum(RecordPruner(self.client).delete_batches()),  # `sum` runs the generator to its end.
             *updates,
             *(partial(library.wait_for_polls, self.client) for library in self._tasks.libraries),
+            self._follow_ups(has_relay=has_relay).catch_up,
         ]
-        if self._tasks.uses_on_settled:
-            settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
-            read_whole_event_feed = partial(read_to_end, settled.run_once)
-            chores.append(read_whole_event_feed)
-        if self._tasks.names_with_on_failure():
-            chores.append(self._failures().catch_up)
         # `with_database` limits the time of SQL statements, and turns a database error into the OrbitError that `Burst`
         # expects.
         burst = Burst(self.client, worker, health, chores=[partial(with_database, chore) for chore in chores])
@@ -152,8 +143,8 @@ class ProjectService:
             burst.finish = partial(with_database, relay.erase_ended)  # erases the arguments of ended sensitive tasks
         return burst
 
-    def _failures(self) -> FailedTasks:
-        return FailedTasks(self.client, self._alias, self._tasks.names_with_on_failure)
+    def _follow_ups(self, *, has_relay: bool = False) -> FollowUps:
+        return FollowUps(self.client, self._alias, self._tasks.names_with, self._tasks.apps, has_relay=has_relay)
 
     def _relay(self) -> Relay:
         # Before each round, the guard raises ConfigError if the project's database is a copy of the original one.
@@ -202,7 +193,7 @@ class ProjectService:
 
         The command calls this before it sends or runs a task, because an earlier failure would not be recorded.
         """
-        self._once_reachable(self._failures().watch, wait_seconds)
+        self._once_reachable(self._follow_ups().failures.watch, wait_seconds)
         release_pooled_connections()
 
     def _once_reachable(self, call: Callable[[], T], wait_seconds: float) -> T:

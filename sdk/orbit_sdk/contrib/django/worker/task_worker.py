@@ -69,23 +69,15 @@ class ProjectTasks:
             names.update(app.queue_names)
         return sorted(names)
 
-    @property
-    def uses_on_settled(self) -> bool:
-        return bool(self.names_with_on_settled())
-
-    def names_with_on_settled(self) -> set[str]:
-        """Return the names of the tasks that have `on_settled`, including those imported after the start."""
-        named_options = self._options_of_known_tasks()
-        named_options += [(task.name, task.options) for app in self.apps for task in app.tasks.values()]
-        return {name for name, options in named_options if options.on_settled is not None}
-
-    def names_with_on_failure(self) -> set[str]:
-        """Return the names and aliases of the Django tasks that have `on_failure`, including later imports."""
+    def names_with(self, option: str) -> set[str]:
+        """Return the names and aliases of the tasks that have `on_failure` or `on_settled`, including later imports."""
         names: set[str] = set()
         for path, options in self._options_of_known_tasks():
-            if options.on_failure is not None:
-                names.add(path)
-                names.update(options.aliases or ())
+            if getattr(options, option) is not None:
+                names.update([path, *(options.aliases or ())])
+        if option == "on_settled":
+            app_tasks = [task for app in self.apps for task in app.tasks.values()]
+            names.update(name for task in app_tasks if task.options.on_settled is not None for name in task.names)
         return names
 
     def _options_of_known_tasks(self) -> list[tuple[str, TaskOptions]]:

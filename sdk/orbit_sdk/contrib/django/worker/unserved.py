@@ -33,7 +33,7 @@ from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.worker.execution import register_task
-from orbit_sdk.contrib.django.worker.failures import FailedTasks
+from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.libraries import libraries_of
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.contrib.django.worker.task_worker import loaded_task, orbit_backend, outbox_entry, project_task
@@ -93,10 +93,10 @@ class UnservedTasks:
         self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
         self._reported: set[str] = set()  # the ids of sampled tasks that no worker can run; they are examined once
         self._reported_kinds: set[_Kind] = set()  # Each kind gets only one warning.
-        # The names of adopted tasks that have `on_failure`. Another background job normally enqueues `on_failure`
+        # The names of the adopted tasks that have each option. Another background job normally enqueues follow-up
         # tasks. But that job may run in a supervisor, which has not imported the adopted tasks. So this object does it.
-        self._watched: set[str] = set()
-        self._failures = FailedTasks(client, alias, lambda: self._watched)
+        self._names: dict[str, set[str]] = {"on_failure": set(), "on_settled": set()}
+        self._follow_ups = FollowUps(client, alias, self._names.__getitem__)
 
     def run(self, stopping: threading.Event) -> None:
         poll(stopping, self.check, "look for tasks that no worker serves")
@@ -106,7 +106,7 @@ class UnservedTasks:
         if not self._worker.connected:
             return CONNECT_SECONDS
         self._check_next()
-        self._failures.catch_up()
+        self._follow_ups.catch_up()
         return CHECK_SECONDS
 
     def check_all(self) -> None:
@@ -117,7 +117,7 @@ class UnservedTasks:
         self._check_next()
         while self._backlog is not None:
             self._check_next()
-        self._failures.catch_up()
+        self._follow_ups.catch_up()
         self._adopt_active_library_queues()
 
     def _adopt_active_library_queues(self) -> None:
@@ -235,9 +235,12 @@ class UnservedTasks:
         if not self._is_responsible(task, queue):
             raise ConfigError("it belongs to another backend. Start a worker with --backend and that backend's alias")
         if self._worker.handlers.get(row.handler, VERSION) is None:
-            if options_of(task, orbit_backend(self._alias)).on_failure is not None:
-                self._watched.add(row.handler)
-                self._failures.watch()  # Orbit must record the task's failures before the task first runs.
+            options = options_of(task, orbit_backend(self._alias))
+            if options.on_settled is not None:
+                self._names["on_settled"].add(row.handler)
+            if options.on_failure is not None:
+                self._names["on_failure"].add(row.handler)
+                self._follow_ups.failures.watch()  # Orbit must record the task's failures before the task first runs.
             register_task(self._worker.handlers, task, self._alias)
         self._worker.announce(row.queue_id)
         message = (

@@ -77,6 +77,23 @@ def cancel_many(cancel, is_sent):
         return [own, channel().client.llen("celery"), states, sorted(announced) == sorted(ids)]
 
 
+def follow_with_other_code():
+    """Returns the number of unconfirmed endings after a follower that lacks the task, and after one that has it."""
+    from celery import Celery
+    from orbit_sdk.contrib.celery.worker.follower import Follower
+    from orbit_sdk.testing import orbit_in_memory
+
+    with orbit_in_memory() as orbit:
+        echo.delay(1)
+        with mock.patch.object(Follower, "catch_up"):
+            orbit.run_pending()
+        counts = []
+        for code in (mock.Mock(spec=Celery, tasks={}), app):
+            Follower(code, orbit).catch_up()
+            counts.append(len(orbit.store.endings["CELERY"]))
+        return counts
+
+
 def purge_while_follower_waits():
     from orbit_sdk.contrib.celery.worker.follower import Follower
     from orbit_sdk.contrib.django.relay import Relay
@@ -99,5 +116,4 @@ def purge_while_follower_waits():
         eventually(lambda: channel().client.llen("celery") == 1, 120)
         count = revocations.purge("celery")
     following.result()
-    apps.get_model("orbit_outbox.FeedPosition").objects.all().delete()
     return [count, list({one.state for one in results})]

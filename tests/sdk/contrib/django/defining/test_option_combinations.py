@@ -10,8 +10,7 @@ from orbit_sdk import App, Config, ConfigError, Debounce, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.defining.options import options_of
-from orbit_sdk.contrib.django.models import FeedPosition
-from orbit_sdk.contrib.django.worker.settled import SettledTasks
+from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.testing import orbit_in_memory
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -63,6 +62,11 @@ def settle(orbit, result):
     orbit.reconcile_task(row.task_id, row.revision, "SUCCEEDED", "The bank confirmed it.")
 
 
+def follow(orbit):
+    project = ProjectTasks()
+    return FollowUps(orbit, "default", project.names_with, project.apps).run_once()
+
+
 def test_default_steps_are_left_out_for_a_task_in_a_process():
     with override_settings(TASKS=settings_of(DEFAULTS={"steps": True, "retry_on": OSError})):
         options = options_of(task(process=True)(charge))
@@ -70,13 +74,13 @@ def test_default_steps_are_left_out_for_a_task_in_a_process():
     assert (options.process, options.steps, options.retry_policy, options.retry_on) == (True, None, None, None)
 
 
-def test_on_settled_from_the_settings_makes_the_worker_follow_the_feed():
+def test_on_settled_from_the_settings_makes_the_worker_ask_for_settlements():
     task(charge)
-    assert not ProjectTasks().uses_on_settled
+    assert not ProjectTasks().names_with("on_settled")
 
     by_name = {f"{__name__}.charge": {"on_settled": f"{__name__}.record"}}
     with override_settings(TASKS=settings_of(TASK_OPTIONS=by_name)):
-        assert ProjectTasks().uses_on_settled
+        assert ProjectTasks().names_with("on_settled")
 
 
 def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
@@ -86,7 +90,7 @@ def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
 
     orbit.run_pending()
 
-    assert ProjectTasks().uses_on_settled
+    assert ProjectTasks().names_with("on_settled")
     assert [outcome for _, outcome in OUTCOMES] == ["SUCCEEDED"]
 
 
@@ -107,25 +111,26 @@ def test_a_debounced_follower_does_not_overtake_one_that_waits_in_the_outbox(orb
     first, second = app.task(on_settled=follower)(charge).enqueue_many([((1,), {}), ((2,), {})])
     books = orbit.create_queue("books", max_unfinished=0)
     settle(orbit, first)
-    SettledTasks(orbit).run_once()
+    follow(orbit)
     orbit.update_queue(books.queue_id, books.revision, max_unfinished=None)
     orbit.reconcile_task(second.task_id, second.task().revision, "FAILED", "The bank declined it.")
 
-    SettledTasks(orbit).run_once()
+    follow(orbit)
     orbit.advance(5)
     orbit.run_pending()
 
     assert OUTCOMES == [(2, "FAILED")]
 
 
-def test_a_debounced_follower_whose_event_is_read_again_does_not_replace_a_newer_call(orbit, app):
+def test_a_debounced_follower_whose_ending_is_listed_again_does_not_replace_a_newer_call(orbit, app):
     follower = app.task(debounce=Debounce("totals", 5))(record)
     settle(orbit, app.task(on_settled=follower)(charge).delay(1))
+    listed = orbit.store.endings["SETTLEMENT"].copy()
     orbit.run_pending()
     follower.delay(2, "FAILED")
-    FeedPosition.objects.update(cursor="")
+    orbit.store.endings["SETTLEMENT"].update(listed)
 
-    SettledTasks(orbit).run_once()
+    assert follow(orbit) == 1
     orbit.advance(5)
     orbit.run_pending()
 
@@ -154,7 +159,7 @@ def test_a_follower_whose_resource_key_fails_does_not_block_later_ones(orbit, ap
     assert "is skipped" in caplog.text
 
 
-def test_a_follower_that_other_code_has_enqueued_does_not_block_the_feed(orbit):
+def test_a_follower_that_other_code_has_enqueued_is_confirmed(orbit):
     follower = task(record)
     settle(orbit, task(on_settled=follower)(charge).enqueue(1))
     event = orbit.events().items[-1]
@@ -163,7 +168,7 @@ def test_a_follower_that_other_code_has_enqueued_does_not_block_the_feed(orbit):
     orbit.run_pending()
 
     assert OUTCOMES == [(1, "SUCCEEDED")]
-    assert SettledTasks(orbit).run_once() == 0
+    assert follow(orbit) == 0
 
 
 def test_the_task_of_a_result_computes_its_keys_for_each_new_call(orbit):

@@ -3,7 +3,7 @@
 from datetime import timedelta
 from django.utils import timezone
 from orbit_sdk import Unknown
-from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
+from orbit_sdk.contrib.django.models import OutboxEntry
 
 
 def effect(name):
@@ -54,7 +54,6 @@ def settle(result_id):
 
 
 def enqueue_before_backup():
-    FeedPosition.objects.filter(pk=1).delete()  # No worker has read the first decision yet.
     charge.enqueue("failed")
     rent.enqueue("safe")
     OutboxEntry.objects.filter(key="taken").delete()

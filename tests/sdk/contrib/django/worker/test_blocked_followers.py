@@ -5,13 +5,12 @@ from django.db import DataError, ProgrammingError
 from django.test import override_settings
 
 from orbit_sdk import App, PermissionDenied, Unknown
-from orbit_sdk.app import settled
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.shared.failures import FAILURES_MAX
-from orbit_sdk.tasks.postponed import Postponed
+from orbit_sdk.shared.endings import ENDINGS_MAX
+from orbit_sdk.tasks.endings import Postponed
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import sent, settings_of
 
@@ -57,7 +56,7 @@ def settle(orbit, handles):
         orbit.reconcile_task(unknown.task_id, unknown.revision, "SUCCEEDED", "The bank confirmed it.")
 
 
-@pytest.mark.parametrize("count", [1, FAILURES_MAX + 1])
+@pytest.mark.parametrize("count", [1, ENDINGS_MAX + 1])
 def test_failures_pass_those_whose_calls_cannot_be_written(orbit, caplog, count):
     failing = task(on_failure=task(fairness_key=key_from_database)(record))(fail)
     BROKEN.update(range(count))
@@ -148,15 +147,14 @@ def test_an_app_passes_a_follower_that_it_may_not_submit(orbit, monkeypatch, wor
         return submit(key, request)
 
     monkeypatch.setattr(orbit, "submit_task", submit_unless_broken)
-    monkeypatch.setattr(settled, "EVENTS_PER_CHECKPOINT", 1)
     BROKEN.add("first")
-    worker = SettledAppTasks(app)
+    worker = SettledAppTasks(app).watcher(orbit)
 
-    worker.run_once(orbit)
+    worker.run_once()
     orbit.run_pending(app.handlers)
     assert CALLS == ["second"]
 
     BROKEN.clear()
-    (SettledAppTasks(app) if worker_is_new else worker).run_once(orbit)
+    (SettledAppTasks(app).watcher(orbit) if worker_is_new else worker).run_once()
     orbit.run_pending(app.handlers)
     assert CALLS == ["second", "first"]

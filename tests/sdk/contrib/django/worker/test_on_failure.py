@@ -198,7 +198,7 @@ def test_a_cancel_after_an_entry_was_resent_causes_another_call(orbit, refused_w
 
 def test_a_refusal_waits_for_a_worker_and_is_then_forgotten(orbit, exporting):
     orbit.run_pending()
-    FeedPosition.objects.exclude(pk=1).update(cursor=(datetime.now(UTC) - timedelta(days=3)).isoformat())
+    FeedPosition.objects.update(cursor=(datetime.now(UTC) - timedelta(days=3)).isoformat())
     refused(orbit, exporting)
     Relay(orbit).run_once()
     OutboxEntry.objects.update(updated_at=timezone.now() - timedelta(days=2))
@@ -237,7 +237,7 @@ def test_a_follower_gets_the_tasks_own_arguments_and_does_not_follow_itself(orbi
 def test_a_failure_that_is_listed_again_after_a_crash_or_restore_runs_nothing(orbit, exporting):
     task_id = sent(orbit, exporting.enqueue(1))
     orbit.run_pending()
-    orbit.store.tasks[task_id].is_watched = True
+    orbit.store.record_failure(orbit.store.tasks[task_id])
     OutboxEntry.objects.all().delete()
 
     assert states(orbit) == ["FAILED"]

@@ -1,0 +1,84 @@
+"""The background job that enqueues a project's `on_failure` and `on_settled` tasks.
+
+Such a task is the *follower* of the task that names it. Its idempotency key prevents a duplicate after a crash, or when
+several processes handle the same ending.
+"""
+
+import threading
+from collections.abc import Callable, Collection
+from contextlib import closing
+
+from orbit_sdk.app import App
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.leases import Lease, job_name
+from orbit_sdk.contrib.django.pooling import release_pooled_connections
+from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database
+from orbit_sdk.contrib.django.worker.polling import in_turn, poll
+from orbit_sdk.contrib.django.worker.settled import SettledTasks
+from orbit_sdk.shared.endings import ENDINGS_MAX, EndingKind
+from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher
+
+IDLE_SECONDS = 1.0
+
+
+class FollowUps:
+    """Follows up the tasks of the backend `alias`, and those of `apps`. For `has_relay`, see `SettledTasks`.
+
+    `names_with` returns the names of the tasks that have an option. It is called repeatedly, because the worker may
+    import more tasks.
+    """
+
+    def __init__(
+        self,
+        client: OrbitClient,
+        alias: str,
+        names_with: Callable[[str], Collection[str]],
+        apps: Collection[App] = (),
+        *,
+        has_relay: bool = False,
+    ) -> None:
+        self._client = client
+        self._alias = alias
+        self._names_with = names_with
+        self._apps = apps
+        self.failures = FailedTasks(client, alias, lambda: names_with("on_failure"))
+        follow = SettledTasks(client, alias, apps, has_relay=has_relay).follow
+        self._settlements = Watcher(
+            client, EndingKind.SETTLEMENT, lambda: names_with("on_settled"), follow, check_outbox_database
+        )
+
+    def run(self, stopping: threading.Event) -> None:
+        """Check for endings until `stopping` is set, unless another process has the job's lease."""
+        while not self._abilities():
+            if stopping.wait(IDLE_SECONDS):
+                return
+        # Processes share a lease only if their abilities are the same. Otherwise, during a deploy, a process with old
+        # code could keep the job from one that knows a new follower.
+        kind = f"on_settled:{destination_of(self._alias)}"
+        with closing(Lease(lambda: job_name(kind, self._client.credentials, self._abilities()))) as lease:
+            poll(
+                stopping,
+                lambda: in_turn(lease, self._check),
+                "enqueue on_settled tasks or on_failure tasks",
+                release=release_pooled_connections,
+                shares_connection=True,
+            )
+
+    def _abilities(self) -> list[str]:
+        options = ("on_failure", "on_settled")
+        names = [f"{option}:{name}" for option in options for name in self._names_with(option)]
+        return names + [key for app in self._apps for key, task in app.tasks.items() if task.options.on_settled]
+
+    def _check(self) -> float:
+        """Handle some endings, and return the seconds until the next check."""
+        return 0.0 if self.run_once(is_routine=True) >= ENDINGS_MAX else CHECK_SECONDS
+
+    def run_once(self, *, is_routine: bool = False) -> int:
+        """Handle one page of each kind, and return how many endings there were."""
+        return self._settlements.run_once() + self.failures.run_once(is_routine=is_routine)
+
+    def catch_up(self) -> None:
+        """Handle endings until no full page is left."""
+        while self.run_once() >= ENDINGS_MAX:
+            pass

@@ -1,0 +1,36 @@
+"""Lists the endings that workers follow up in the in-memory Orbit, like the server's `ledger/watches.py`."""
+
+from typing import Any
+
+from orbit_sdk.shared.endings import ENDINGS_MAX, EndingKind
+from orbit_sdk.simulation.store import Store
+
+
+def watch_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:
+    """Return a page of the unconfirmed endings that the request asks for."""
+    store.run_maintenance()  # This expires overdue tasks.
+    kind, handlers = document["kind"], document.get("handlers")
+    if kind == EndingKind.FAILURE:
+        new_handlers = set(handlers or ()) - store.watched_handlers
+        store.watched_handlers |= new_handlers
+        # A test can cancel a task, or let it expire, before its first `run_pending()` starts the watch. So a new watch
+        # also covers the tasks that have never run.
+        for task in store.tasks.values() if new_handlers else ():
+            if task.document["handler"] in new_handlers and not task.attempts:
+                store.record_failure(task)
+    items = [
+        ending
+        for ending_id, ending in sorted(store.endings[kind].items())
+        if ending_id > document.get("after", "")
+        and (handlers is None or ending["handler"] in handlers)
+        and ending["handler"] not in document.get("skipped_handlers", ())
+    ]
+    return {"items": items[:ENDINGS_MAX]}
+
+
+def confirm_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:
+    """Stop listing these endings, and return the body of the response, which is empty."""
+    for endings in store.endings.values():
+        for ending_id in document["ending_ids"]:
+            endings.pop(ending_id, None)
+    return {}

@@ -1,0 +1,170 @@
+"""Reads the endings that Orbit keeps for workers to follow up (docs/internals/decisions/endings.md).
+
+Orbit lists an ending until a worker *confirms* it, so a worker stores no position and a crash loses nothing. Several
+workers can get the same ending, so whatever follows it must be safe to repeat.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.encoding.names import Id, Revision
+from orbit_sdk.encoding.typed_json import Model
+from orbit_sdk.encoding.wire import Answer, post, without_none
+from orbit_sdk.errors import Exhausted, NotFound, OutcomeUnknown, Unauthenticated, Unavailable
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.shared.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
+from orbit_sdk.states import EventType, TaskState
+
+_log = logging.getLogger("orbit_sdk.settled")
+# The time between two checks for follow-up tasks. The lease of a project's job lasts longer than this.
+CHECK_SECONDS = 3.0
+LONGEST_DELAY_SECONDS = 300.0
+# These errors are not caused by the item: they pass by themselves, or affect all items alike. So they are raised to the
+# caller, and postpone nothing.
+_GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
+_OPTIONS = {EndingKind.FAILURE: "on_failure", EndingKind.SETTLEMENT: "on_settled"}
+
+
+@dataclass(frozen=True)
+class Ending(Model):
+    """An ending, with the task's state and revision at that time. A failure has no `event_type`."""
+
+    ending_id: Id
+    task_id: Id
+    handler: str
+    state: TaskState
+    revision: Revision
+    event_type: EventType | None = None
+
+
+def watch(client: OrbitClient, kind: EndingKind, **filters: list[str] | str | None) -> list[Ending]:
+    """Return a page of unconfirmed endings. Asking for failures also makes Orbit record them from now on."""
+    document = without_none({"kind": kind.value, **filters})
+    return client.call(post("/v1/endings:watch", document, _read_endings))
+
+
+def confirm(client: OrbitClient, endings: Collection[Ending]) -> None:
+    """Have Orbit stop listing these endings, for all workers."""
+    if endings:
+        client.call(post("/v1/endings:confirm", {"ending_ids": [one.ending_id for one in endings]}, lambda _: None))
+
+
+def _read_endings(answer: Answer) -> list[Ending]:
+    endings: list[Ending] = answer.member("items", list[Ending])
+    return endings
+
+
+class Watcher:
+    """Enqueues the follow-up tasks for the endings of one kind, of the tasks whose names `handlers` returns.
+
+    `follow` gets each ending with its task and payload. It returns False to leave the ending to a worker with other
+    code, and raises an error only if a retry may fix it. For `check_health`, see `Postponed`.
+    """
+
+    def __init__(
+        self,
+        client: OrbitClient,
+        kind: EndingKind,
+        handlers: Callable[[], Collection[str]],
+        follow: Callable[[Ending, Task], bool],
+        check_health: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._client = client
+        self._kind = kind
+        self._handlers = handlers
+        self._follow = follow
+        self._postponed = Postponed(check_health)
+        self._left: set[Ending] = set()  # for other workers
+
+    def run_once(self) -> int:
+        """Follow up one page of endings, and confirm them. Return the page's length, or 0 if nothing was new."""
+        self._postponed.retry_due()
+        page = self.unconfirmed()
+        while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):  # It would hide the newer endings.
+            page = self.unconfirmed(after=page[-1].ending_id)
+        new = [ending for ending in page if self._is_new(ending)]
+        handled = [ending for ending in new if self._postponed.attempt(self._name(ending), partial(self._try, ending))]
+        confirm(self._client, [ending for ending in handled if ending not in self._left])
+        return len(page) if new else 0
+
+    def catch_up(self) -> None:
+        """Follow up endings until no full page is left."""
+        while self.run_once() >= ENDINGS_MAX:
+            pass
+
+    def unconfirmed(self, after: str | None = None) -> list[Ending]:
+        """Return the oldest endings that no worker has confirmed."""
+        names = sorted(self._handlers())
+        endings = []
+        for first in range(0, len(names), HANDLERS_MAX):
+            endings += watch(self._client, self._kind, handlers=names[first : first + HANDLERS_MAX], after=after)
+        return sorted(endings, key=lambda ending: ending.ending_id)[:ENDINGS_MAX]
+
+    def _is_new(self, ending: Ending) -> bool:
+        return ending not in self._left and self._name(ending) not in self._postponed
+
+    def _name(self, ending: Ending) -> str:
+        return f"{_OPTIONS[self._kind]} task of task {ending.task_id}"
+
+    def _try(self, ending: Ending) -> None:
+        try:
+            task = task_with_payload(self._client, ending.task_id)
+        except NotFound:
+            _log.error("The %s is skipped: retention has deleted that task.", self._name(ending))
+            return
+        if not self._follow(ending, task):
+            self._left.add(ending)
+
+
+class _Item(NamedTuple):
+    enqueue: Callable[[], None]
+    delay: float
+    due_at: float
+    error_class: type[Exception]  # of the latest attempt
+
+
+class Postponed:
+    """The follow-up tasks that could not be enqueued, which are retried at growing intervals.
+
+    One item's error must not block the items behind it. `check_health` is called after an error, and raises if the
+    cause is an outage of something that every item needs.
+    """
+
+    def __init__(self, check_health: Callable[[], object] = lambda: None) -> None:
+        self._check_health = check_health
+        self._items: dict[str, _Item] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._items)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._items
+
+    def attempt(self, name: str, enqueue: Callable[[], None]) -> bool:
+        """Call `enqueue`, which must be safe to repeat, and return whether it succeeded. Logs show `name`."""
+        earlier = self._items.get(name)
+        try:
+            enqueue()
+        except _GENERAL_ERRORS:
+            raise
+        except Exception as error:
+            self._check_health()
+            delay = 0.0 if earlier is None else min(2 * earlier.delay + 1, LONGEST_DELAY_SECONDS)
+            self._items[name] = _Item(enqueue, delay, time.monotonic() + delay, type(error))
+            if earlier is None or earlier.error_class is not type(error):
+                _log.exception("The %s cannot be enqueued, and will be retried.", name)
+            return False
+        if self._items.pop(name, None) is not None:
+            _log.warning("The %s is no longer postponed.", name)
+        return True
+
+    def retry_due(self) -> None:
+        for name, item in list(self._items.items()):
+            if item.due_at <= time.monotonic():
+                self.attempt(name, item.enqueue)

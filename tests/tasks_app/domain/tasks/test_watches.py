@@ -1,0 +1,207 @@
+"""Which endings Orbit lists for workers to follow up, for whom, and for how long."""
+
+import pytest
+
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.ledger import watches
+from tasks_app.domain.tasks.ledger.watches import confirm, watch
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.upkeep import retention
+from tasks_app.domain.upkeep.erasure import erase_due
+from tasks_app.domain.upkeep.retention.kind import US_PER_DAY
+from tasks_app.models import Ending, Erasure, FailureWatch
+from tasks_app.rules.debounce import Debounce
+from tasks_app.rules.endings import Report
+from tasks_app.shared.endings import EndingKind
+from tasks_app.states import TaskState
+from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import Caller
+
+pytestmark = pytest.mark.each_engine
+
+
+def listed(tenant, principal=None):
+    failures = watch(principal or tenant.principal, EndingKind.FAILURE, [f.request(tenant).handler])
+    return [failure.task_id for failure in failures]
+
+
+def settlements(tenant):
+    return watch(tenant.principal, EndingKind.SETTLEMENT, [f.request(tenant).handler])
+
+
+def of_celery(tenant):
+    return [(one.task_id, one.event_type, one.state) for one in watch(tenant.principal, EndingKind.CELERY)]
+
+
+def settled(tenant, decision=Decision.SUCCEEDED, **fields):
+    return f.reconcile(tenant, f.in_state(tenant, TaskState.UNKNOWN, **fields), decision)
+
+
+def celery_task(tenant, state):
+    """Returns the ID of a Celery task that has got to this state."""
+    task_id = f.submit(tenant, handler="of_celery", handler_version="celery")
+    if state is TaskState.CANCELED:
+        f.cancel(tenant, task_id)
+        return task_id
+    offer = f.run_one(tenant, handlers=["of_celery"])
+    f.lose(offer) if state is TaskState.UNKNOWN else f.finish(offer, Report[state.name])
+    return task_id
+
+
+def failed(tenant, **fields):
+    return f.id_of(f.in_state(tenant, TaskState.FAILED, **fields))
+
+
+def test_unsuccessful_ends_are_listed_from_the_watch_until_their_confirmation(tenant):
+    failed(tenant)
+    assert listed(tenant) == []
+    ended = [f.id_of(f.in_state(tenant, TaskState(name))) for name in ("FAILED", "CANCELED", "EXPIRED")]
+    f.in_state(tenant, TaskState.SUCCEEDED)
+    f.in_state(tenant, TaskState.UNKNOWN)
+    f.cancel(tenant, f.submit(tenant, handler="other"))
+    f.step(workflow := f.running(tenant), "first")
+    f.finish(workflow, Report.FAILED)
+    for _ in range(2):
+        f.submit(tenant, debounce=Debounce("k", 60_000, None))
+    replays.replay(tenant.principal, ended[0], key="undone")
+    replays.undo(tenant.principal, ended[0], actor=SYSTEM)
+    assert listed(tenant) == [*ended, f.id_of(workflow)]
+
+    confirm(tenant.principal, ended)
+
+    assert [failure.pk for failure in Ending.objects.all()] == [f.id_of(workflow)]
+
+
+def test_other_tenants_and_scopes_neither_see_nor_confirm_a_failure(tenant, strict_tenant):
+    others = [strict_tenant.principal, f.make_credential(tenant, queue_ids=[f.make_queue(tenant)])]
+    for principal in others:
+        listed(tenant, principal)
+    task_id = failed(tenant)
+
+    for principal in others:
+        assert listed(tenant, principal) == []
+        confirm(principal, [task_id])
+
+    assert listed(tenant) == [task_id]
+
+
+def test_a_watch_lapses_unless_it_is_renewed(tenant):
+    listed(tenant)
+    FailureWatch.objects.update(expires_at=f.now())
+    failed(tenant)
+
+    assert listed(tenant) == []
+    assert [failed(tenant)] == listed(tenant)
+
+
+def test_sensitive_arguments_are_kept_until_the_confirmation(tenant):
+    def is_erased():
+        Erasure.objects.update(due_at=f.now())
+        erase_due()
+        return f.row(task_id).erased_at is not None
+
+    listed(tenant)
+    task_id = failed(tenant, sensitive=True)
+    f.set_columns(task_id, dismissed_at=f.now())
+    assert not is_erased()
+
+    confirm(tenant.principal, [task_id])
+
+    assert is_erased()
+
+
+def test_an_ending_is_pruned_with_its_task(tenant, monkeypatch):
+    listed(tenant)
+    failed(tenant)
+    settled(tenant)
+    celery_task(tenant, TaskState.SUCCEEDED)
+    later = f.now() + 100 * US_PER_DAY
+    monkeypatch.setattr("tasks_app.domain.upkeep.retention.kind.database_now_us", lambda: later)
+
+    for kind in retention.kinds():
+        list(retention.run(kind))
+
+    assert not Ending.objects.exists()
+
+
+def test_a_worker_can_list_the_failures_behind_one_that_it_leaves_unconfirmed(tenant):
+    listed(tenant)
+    first, second = failed(tenant), failed(tenant)
+    request = {"handlers": [f.request(tenant).handler], "after": first}
+
+    answer = Caller.of(tenant).post("/v1/failures:watch", request).expect(200)
+
+    assert answer.data["task_ids"] == [second]
+    assert listed(tenant) == [first, second]
+
+
+def test_a_settlement_needs_no_watch_and_is_confirmed_apart_from_its_failure(tenant):
+    first = settled(tenant)
+    listed(tenant)
+    second = settled(tenant, Decision.FAILED)
+    f.in_state(tenant, TaskState.SUCCEEDED)
+    settled(tenant, Decision.RETRY)
+    expected = [(first.task_id, "SUCCEEDED", first.revision), (second.task_id, "FAILED", second.revision)]
+    assert [(one.task_id, one.state, one.revision) for one in settlements(tenant)] == expected
+    assert watch(tenant.principal, EndingKind.SETTLEMENT, ["other"]) == []
+
+    confirm(tenant.principal, [one.ending_id for one in settlements(tenant)])
+
+    assert (settlements(tenant), listed(tenant)) == ([], [second.task_id])
+
+
+def test_a_settlement_is_listed_for_thirty_days(tenant, monkeypatch):
+    settled(tenant)
+    counts = []
+    for days in (29, 31):
+        monkeypatch.setattr(watches, "database_now_us", lambda days=days: f.now() + days * US_PER_DAY)
+        counts.append(len(settlements(tenant)))
+
+    assert counts == [1, 0]
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_each_change_of_an_ended_or_unknown_celery_task_is_listed(tenant, is_cached):
+    states = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED, TaskState.UNKNOWN)
+    task_ids = [celery_task(tenant, state) for state in states]
+    f.in_state(tenant, TaskState.SUCCEEDED)
+    assert of_celery(tenant) == [(task_id, state, state) for task_id, state in zip(task_ids, states, strict=True)]
+    assert [len(watch(tenant.principal, EndingKind.CELERY, [skipped])) for skipped in ("h", "of_celery")] == [4, 0]
+    read = [one.ending_id for one in watch(tenant.principal, EndingKind.CELERY)]
+    if not is_cached:
+        watches._versions.clear()
+
+    f.reconcile(tenant, task_ids[3], Decision.SUCCEEDED)
+    replays.replay(tenant.principal, task_ids[1], key="again")
+    confirm(tenant.principal, read)
+
+    assert of_celery(tenant) == [(task_ids[3], "RECONCILED", "SUCCEEDED"), (task_ids[1], "REPLAYED", "FAILED")]
+
+
+def test_the_routes_list_and_confirm_endings(tenant):
+    first, second, caller = settled(tenant), settled(tenant), Caller.of(tenant)
+    request = {"kind": "SETTLEMENT", "handlers": [f.request(tenant).handler]}
+    one, other = caller.post("/v1/endings:watch", request).expect(200).data["items"]
+    assert (one["task_id"], one["revision"], other["task_id"]) == (first.task_id, str(first.revision), second.task_id)
+    assert caller.post("/v1/endings:watch", {**request, "after": one["ending_id"]}).data["items"] == [other]
+
+    caller.post("/v1/endings:confirm", {"ending_ids": [other["ending_id"]]}).expect(200)
+
+    assert caller.post("/v1/endings:watch", request).data["items"] == [one]
+
+
+@pytest.mark.parametrize(
+    ("request_body", "field"),
+    [
+        ({"kind": "SUCCESS"}, "kind"),
+        ({"kind": "CELERY", "handlers": ["h"]}, "handlers"),
+        ({"kind": "CELERY", "after": "0" * 32}, "after"),
+        ({"kind": "FAILURE", "skipped_handlers": []}, "skipped_handlers"),
+        ({"kind": "FAILURE", "handlers": [""]}, "handlers[0]"),
+    ],
+)
+def test_an_invalid_watch_names_its_field(tenant, request_body, field):
+    answer = Caller.of(tenant).post("/v1/endings:watch", request_body).expect(400)
+
+    assert answer.error["details"][0]["field"] == field

@@ -29,8 +29,6 @@ RETRY_JITTER_RATIO = backoff.JITTER_RATIO
 YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task becomes visible again
 
 # -- Inquiries
-RECONCILE_AFTER_MS_MAX = 86_400_000
-RECONCILE_CALL_BYTES_MAX = 64 * KIB
 INQUIRY_LEASE_SECONDS = 60  # without an answer, another worker is asked after this long
 INQUIRY_BACKOFF_SECONDS_MAX = 600
 INQUIRY_SECONDS_MAX = 86_400  # how long Orbit keeps asking, in addition to the task's `reconcile_after`
@@ -75,7 +73,6 @@ PLAN_PAGE_BYTES_MAX = 2048 * KIB  # definitions read for one page; the last one 
 PLAN_PAGE_ROWS_MAX = 1_000  # plans read for one page, including those outside the credential's scope
 
 # -- Worker protocol
-SDK_NAME_LENGTH_MAX = 128
 UNREAD_BYTES_MAX = 256 * KIB  # If a worker has more to read, its offers wait, so they do not delay renewals.
 UNREAD_SECONDS_MAX = 15  # how long a worker may take to read what it was sent
 UNSENT_BYTES_MAX = 4 * KIB * KIB  # that may wait in the server for one connection's socket

@@ -62,10 +62,10 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
         _authorise(reload_principal(tx, principal.credential_id), hello.queue_ids)
         columns = {
             "worker_name": hello.worker_name,
-            "sdk": hello.sdk,
+            "sdk": hello.sdk or None,
             "capacity": hello.capacity,
             "queue_ids": json.dumps(hello.queue_ids),
-            "handlers": json.dumps(hello.handlers, ensure_ascii=False),
+            "handlers": json.dumps(list(hello.capabilities()), ensure_ascii=False),
             "resource_keys": hello.resource_keys,
             "steps": hello.steps,
             "normal_reserved_slots": hello.normal_reserved_slots,
@@ -103,10 +103,10 @@ def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]
     A handler has one row for its tasks with recorded steps, and one for the others. Only a worker that supports steps
     gets both ids. Missing rows are created now, so that the worker can claim a handler's first task.
     """
-    capabilities = {}
+    capabilities, handlers = {}, list(hello.capabilities())
     step_variants = (False, True) if hello.steps else (False,)
     for with_steps in step_variants:
-        for handler, handler_ref in handler_refs(namespace_id, hello.handlers, with_steps=with_steps).items():
+        for handler, handler_ref in handler_refs(namespace_id, handlers, with_steps=with_steps).items():
             capabilities[handler_ref] = Capability(*handler)
     return capabilities
 

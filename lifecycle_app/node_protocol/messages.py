@@ -23,7 +23,7 @@ from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
 from tasks_app.errors import InvalidArgument
 from tasks_app.wire.printable import printable_fault
-from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.strict_json import JsonNode, parse_document, parse_leniently, storable
 
 PROTOCOL_VERSION = 2
 RELIABLE_TASK_FEATURE = "reliable-task-v2"
@@ -106,7 +106,7 @@ def _frame(frame_type: FrameType, **members: Any) -> bytes:
 def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
     """Parses a node's frame of a type in `_PARSERS`. A hello becomes the negotiated protocol. Raises FrameRefused."""
     try:
-        document = parse_document(frame.body, depth_max=limits.FRAME_JSON_DEPTH_MAX)
+        document = _document(frame.body)
         if document.kind != "object":
             raise _Invalid("is not a JSON object")
         return _PARSERS[frame.type](document)
@@ -115,6 +115,20 @@ def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
     except _Invalid as invalid:
         rule = str(invalid)
     raise FrameRefused(f"frame type {int(frame.type)}: {rule}")
+
+
+def _document(body: bytes) -> JsonNode:
+    """Parses a frame's JSON, leniently if an entry of a report is not strict.
+
+    An entry may have a title or an error that was cut inside a character. Refusing it would block all the node's other
+    downloads, because the node sends its report again and again. The members that Orbit reads are still checked.
+    """
+    try:
+        return parse_document(body, depth_max=limits.FRAME_JSON_DEPTH_MAX)
+    except InvalidArgument as error:
+        if not str(error.details[0]["field"]).startswith("galleryTasks["):
+            raise
+    return parse_leniently(body, depth_max=limits.FRAME_JSON_DEPTH_MAX)
 
 
 class _Invalid(Exception):
@@ -229,8 +243,8 @@ def _reported_task(entry: _Members, operation_ids: dict[int, str]) -> ReportedTa
     progress = entry.integer("progress", 0, 100) if entry.has("progress") else None
     deleted = entry.has("deleted") and entry.node("deleted", "boolean", "a boolean").boolean
     error = entry.node("error", "string", "a string").text if entry.has("error") else None
-    # The text is stored as evidence, so NUL characters are replaced and its length is limited.
-    error = error and error.replace("\x00", "�")[: limits.NODE_ERROR_LENGTH_MAX]
+    # The text is stored as evidence, so what cannot be stored is replaced and its length is limited.
+    error = error and storable(error)[: limits.NODE_ERROR_LENGTH_MAX]
     return ReportedTask(gid, status, progress, deleted, error, operation_ids.get(gid))
 
 

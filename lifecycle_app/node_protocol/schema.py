@@ -111,8 +111,9 @@ def _description() -> str:
         "the first five bytes. Over TCP, frames can be split or combined at any byte. Over WebSocket, each "
         f"binary message contains one or more complete frames and is at most {limits.NODE_MESSAGE_BYTES_MAX} "
         f"bytes long. JSON is parsed strictly: no duplicate keys, at most {limits.FRAME_JSON_DEPTH_MAX} "
-        "levels of nesting, and no fraction or exponent in integers. The server ignores unknown fields, but "
-        "rejects a known field with different spelling (such as `operationIDs`). Frame types "
+        "levels of nesting, and no fraction or exponent in integers. The server ignores unknown fields, in a "
+        "report's entry whatever they contain, but rejects a known field with different spelling (such as "
+        "`operationIDs`). Frame types "
         f"{FrameType.LEGACY_4.value} to {FrameType.LEGACY_9.value} are reserved and ignored. WebSocket close "
         f"codes: {codes}."
     )

@@ -36,10 +36,12 @@ _NOT_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
 _NOT_WHITE_SPACE = re.compile(r"[^ \t\n\r]")
 _SURROGATE_PAIR = re.compile(r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}")
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
+_UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 _STRUCTURE = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]', re.DOTALL)  # a string, a bracket or a comma
 _PLAIN_KEY_AND_COLON = re.compile(r'"([A-Za-z0-9_]{1,64})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
 _EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members gets its member nodes only on demand.
 _PATH_LEVELS_MAX = 6  # depth limit of an error's path; a deeper error is reported at its ancestor
+_PATH_CHILDREN_MAX = 5000  # Likewise for an error in a later child, because each costs a separate scan.
 
 _KINDS = {'"': "string", "{": "object", "[": "array", "t": "boolean", "f": "boolean", "n": "null"}
 
@@ -74,7 +76,8 @@ _scan: _Scanner = json.JSONDecoder(
 ).scan_once  # type: ignore[attr-defined]
 # Finds the end of a value that `_scan` has already read. The value is discarded, so numbers need not be converted: the
 # scanner passes their text to `len`, only because that is cheap.
-_skip: _Scanner = json.JSONDecoder(parse_int=len, parse_float=len).scan_once  # type: ignore[attr-defined]
+_lenient_decoder: Final = json.JSONDecoder(parse_int=len, parse_float=len)
+_skip: _Scanner = _lenient_decoder.scan_once  # type: ignore[attr-defined]
 _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstring  # type: ignore[attr-defined]
 _encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
@@ -100,10 +103,7 @@ class JsonNode:
 
     @property
     def plain(self) -> Any:
-        """The parsed value as plain dicts, lists and strings. A number is `_NUMBER_MARK` followed by its text.
-
-        The worker protocol uses it for messages with many small objects, where a node for each member costs too much.
-        """
+        """The parsed value as plain dicts, lists and strings. A number is `_NUMBER_MARK` followed by its text."""
         return self._value
 
     @property
@@ -131,7 +131,10 @@ class JsonNode:
         """The members of an object node, in the order sent."""
         self._require("object")
         if self._members is None:
-            self._members = dict(_members(self._text, self._start, self.path, self._value))
+            try:
+                self._members = _object_of(list(_members(self._text, self._start, self.path, self._value)))
+            except _Fault as fault:  # only in a document from `parse_leniently`
+                raise InvalidArgument.field(self.path, str(fault)) from None
         return self._members
 
     def elements(self) -> list[JsonNode]:
@@ -154,13 +157,59 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Jso
     start = _after_white_space(text, 0)
     if start == len(text):
         raise InvalidArgument.field("", "the body is required and must not be empty")
-    _check_surrogates(text, depth_max)
-    _check_depth(text, encoded, depth_max)
+    if (offset := _lone_surrogate_at(text)) is not None:
+        raise InvalidArgument.field(_path_at(text, offset, depth_max), "must not contain a lone surrogate")
+    if _is_too_deep(encoded, depth_max):
+        path = _path_at(text, len(text), depth_max)
+        raise InvalidArgument.field(path, f"must not be nested deeper than {depth_max} levels", limit=depth_max)
     node = _read(text, start)
-    end = _after_white_space(text, node._end)
-    if end != len(text):
-        raise InvalidArgument.field("", "must be a single JSON value with nothing after it", offset=end)
+    _check_end(text, node._end)
     return node
+
+
+def is_strict(text: str) -> bool:
+    """Whether `parse_document` accepts the text. It is faster, because it builds no nodes and locates no fault."""
+    try:
+        if _is_too_deep(text.encode(), JSON_DEPTH_MAX) or _lone_surrogate_at(text) is not None:
+            return False
+        _, end = _value_at(text, _after_white_space(text, 0))
+    except ValueError:
+        return False
+    return _after_white_space(text, end) == len(text)
+
+
+def parse_leniently(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> JsonNode:
+    """Parses a document of which `parse_document` refuses some part, so that the caller can still use the other parts.
+
+    It accepts lone surrogates, `NaN` and any depth. A duplicate key raises only when its object's members are read.
+    Pass the text of each part to `parse_document` before you rely on it. Raises InvalidArgument for other faults.
+    """
+    text, encoded = _decode(body, depth_max)
+    if _is_too_deep(encoded, depth_max):
+        text = _emptied_below(text, depth_max)
+    start = _after_white_space(text, 0)
+    try:
+        value, end = _lenient_decoder.raw_decode(text, start)
+    except json.JSONDecodeError as fault:
+        raise _syntax_error(fault) from None
+    _check_end(text, end)
+    return JsonNode(text, start, end, value, "")
+
+
+def _emptied_below(text: str, depth_max: int) -> str:
+    """Empties the arrays and objects that are one level too deep, so that the scanner's recursion is bounded."""
+    kept, keep_from, depth = [], 0, 0
+    for match in _STRUCTURE.finditer(text):
+        if match[0] in "[{":
+            depth += 1
+            if depth == depth_max + 1:
+                kept.append(text[keep_from : match.end()])
+                keep_from = len(text)
+        elif match[0] in "]}":
+            if depth == depth_max + 1:
+                keep_from = match.start()
+            depth -= 1
+    return "".join([*kept, text[keep_from:]])
 
 
 def canonical(node: JsonNode) -> bytes:
@@ -177,14 +226,9 @@ def canonical_of_plain(value: Any) -> bytes:
     return _encode_sorted(value).encode("ascii")
 
 
-def plain_integer(number: int) -> str:
-    """Returns the form that `number` has in `JsonNode.plain`, so that a caller can compare a value with it."""
-    return f"{_NUMBER_MARK}{number}"
-
-
-def is_plain_string(value: Any) -> bool:
-    """Whether a value of `JsonNode.plain` is a string of the document, and not a number."""
-    return type(value) is str and not value.startswith(_NUMBER_MARK)
+def storable(text: str) -> str:
+    """Replaces what no database can store, U+0000 and lone surrogates, with U+FFFD."""
+    return _UNSTORABLE.sub("\ufffd", text)
 
 
 def _decode(body: bytes | str, depth_max: int) -> tuple[str, bytes]:
@@ -204,30 +248,38 @@ def _decode(body: bytes | str, depth_max: int) -> tuple[str, bytes]:
     return text, encoded
 
 
-def _check_surrogates(text: str, depth_max: int) -> None:
+def _lone_surrogate_at(text: str) -> int | None:
     if "\\ud" not in text and "\\uD" not in text:
-        return
+        return None
     # Without the escaped backslashes, each backslash begins an escape. The replacements keep the offsets.
     without_pairs = _SURROGATE_PAIR.sub(" " * len(r"\ud83d\ude00"), text.replace("\\\\", "  "))
-    if lone := _SURROGATE.search(without_pairs):
-        raise InvalidArgument.field(_path_at(text, lone.start(), depth_max), "must not contain a lone surrogate")
+    lone = _SURROGATE.search(without_pairs)
+    return None if lone is None else lone.start()
 
 
-def _check_depth(text: str, encoded: bytes, depth_max: int) -> None:
+def _check_end(text: str, value_end: int) -> None:
+    end = _after_white_space(text, value_end)
+    if end != len(text):
+        raise InvalidArgument.field("", "must be a single JSON value with nothing after it", offset=end)
+
+
+def _syntax_error(fault: json.JSONDecodeError) -> InvalidArgument:
+    return InvalidArgument.field("", f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}")
+
+
+def _is_too_deep(encoded: bytes, depth_max: int) -> bool:
     """Checks the nesting depth before scanning, by counting brackets outside strings.
 
     This count and the scanner agree on where strings begin and end, up to the first syntax error. Later brackets may be
     miscounted. But the document is then refused anyway, so only the message of the 400 response can differ.
     """
     if encoded.count(b"[") + encoded.count(b"{") <= depth_max:
-        return
+        return False
     # Without the escaped backslashes and quotes, every second piece between quotes lies outside the strings.
     outside = b"".join(encoded.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"')[::2])
     # Each opening bracket becomes +1 and each closing one -1, so the running sum is the depth.
     steps = array("b", outside.translate(_BRACKET_STEPS, _NOT_BRACKETS))
-    if max(accumulate(steps), default=0) > depth_max:
-        path = _path_at(text, len(text), depth_max)
-        raise InvalidArgument.field(path, f"must not be nested deeper than {depth_max} levels", limit=depth_max)
+    return max(accumulate(steps), default=0) > depth_max
 
 
 def _read(text: str, start: int) -> JsonNode:
@@ -243,8 +295,7 @@ def _read(text: str, start: int) -> JsonNode:
             value, end = _value_at(text, start)
             return JsonNode(text, start, end, value, "")
     except json.JSONDecodeError as fault:
-        reason = f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}"
-        raise InvalidArgument.field("", reason) from None
+        raise _syntax_error(fault) from None
     except _Fault as fault:
         raise InvalidArgument.field(_faulty_path(text, start), str(fault)) from None
     # The root is an object whose members were read one by one. Its closing brace follows the last member.
@@ -385,7 +436,7 @@ def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | N
     if opening not in "[{":
         return None
     at, index = _after_white_space(text, start + 1), 0
-    while text[at] not in "]}":
+    while text[at] not in "]}" and index < _PATH_CHILDREN_MAX:
         inner_path = f"{path}[{index}]"
         if opening == "{":
             key, at = _scan_string(text, at + 1, True)

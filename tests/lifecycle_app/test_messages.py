@@ -102,6 +102,13 @@ def test_a_broken_hello_is_refused(body):
         parsed(FrameType.PROTOCOL_HELLO, body)
 
 
+@pytest.mark.parametrize("title", [rb'"\ud83d"', b"NaN", b'{"a":1,"a":2}', b"[" * 5000 + b"]" * 5000], ids=len)
+def test_the_text_of_one_entry_does_not_spoil_a_report(title):
+    entries = rb'[{"gid": 1, "title": %s}, {"gid": 2, "error": "hi \ud83d"}, {"gid": 3, "status": 4}]' % title
+    report = parsed(FrameType.TASK_REPORT, b'{"reportId": "r", "revision": 1, "galleryTasks": %s}' % entries)
+    assert [(task.gid, task.error) for task in report.tasks] == [(1, None), (2, "hi \ufffd"), (3, None)]
+
+
 BROKEN_JSON = {
     "empty": b"",
     "scalar": b"7",

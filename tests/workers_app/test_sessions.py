@@ -10,6 +10,7 @@ from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.errors import NotFound, PermissionDenied, Unauthenticated
 from tasks_app.limits import SESSION_RESUME_SECONDS
+from tasks_app.shared.worker_frames import DeclaredHandler
 from tests.support.domain.query_costs import statements
 from tests.support.in_turn import in_turn
 from tests.support.workers.sessions import change, open_session
@@ -18,7 +19,6 @@ from tests.tasks_app.concurrency import connect_outside
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
 from workers_app import session_checks, sessions
 from workers_app.models import WorkerSession
-from workers_app.protocol.client_messages import Capability
 from workers_app.session_checks import Connected
 from workers_app.sessions import OpenedSession
 
@@ -46,9 +46,9 @@ def test_session_keeps_what_the_worker_announced(tenant: Tenant) -> None:
 
 
 def test_handlers_that_nobody_submitted_to_yet_are_known_afterwards(tenant: Tenant) -> None:
-    handlers = tuple(Capability(f"h{number}", "1") for number in range(256))
+    handlers = tuple(DeclaredHandler(f"h{number}", "1") for number in range(256))
     opened = open_session(tenant, handlers=handlers)
-    assert sorted(opened.capabilities.values()) == sorted(handlers)
+    assert sorted(opened.capabilities.values()) == sorted((one.handler, "1") for one in handlers)
     assert open_session(tenant, handlers=handlers).capabilities == opened.capabilities
 
 

@@ -90,7 +90,7 @@ def test_renewal_carries_progress(node: Node, worker: Worker) -> None:
     offer, progress = worker.run(), {"percent": 40, "message": "half"}
     assert worker.status("renew", offer, progress=progress) == "RENEWED"
     (answer,) = worker.request("renew", items=[item("renew", offer, progress={"percent": 101})])["items"]
-    assert (answer["status"], answer["message"]) == ("RENEWED", "progress.percent must be 0 to 100")
+    assert (answer["status"], answer["message"]) == ("RENEWED", "progress.percent: must be 0 to 100")
     event = node.listed(offer, "events")[-1]
     assert (event["type"], event["data"]) == ("PROGRESS", progress)
 

@@ -34,7 +34,7 @@ def test_the_next_attempt_gets_the_recorded_steps_digit_for_digit(node: Node, wo
     again = worker.expect("offer")
     assert "started" not in again, "what is recorded comes with the answer to `start`"
     worker.send("start", seq=901, items=[held(again)])
-    assert '"steps":[{"name":"charge","state":"DONE","result":1.10}]' in worker.connection.recv(timeout=15)
+    assert '"steps":[{"state":"DONE","name":"charge","result":1.10}]' in worker.connection.recv(timeout=15)
     worker.finish(again)
     assert [(one["name"], one["state"], one["attempt"]) for one in node.listed(offer, "steps")] == [
         ("charge", "DONE", 1)

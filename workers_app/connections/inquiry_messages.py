@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterable
 
 from tasks_app.domain.tasks.unknown.inquiries import answering, asking
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.rules.attempt_items import UNDECLARED
 from tasks_app.rules.inquiries import Respondent, Subject
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import InquiryKind
@@ -26,10 +25,8 @@ class InquiryMessages:
         self._capabilities = opened.capabilities if hello.inquiries else {}  # (name, version) by handler id
         # How each handler can find out an outcome, by handler id: from a completion record, with a reconcile function,
         # or not at all (UNDECLARED).
-        self.declarations = {
-            handler_ref: hello.declarations.get(capability, UNDECLARED)
-            for handler_ref, capability in self._capabilities.items()
-        }
+        declared = hello.capabilities()
+        self.declarations = {handler_ref: declared[handler] for handler_ref, handler in self._capabilities.items()}
         self._respondent = Respondent(principal.credential_id, hello.worker_name, hello.queue_ids, self.declarations)
         self._handler_refs = frozenset(opened.capabilities)
         self._principal = principal

@@ -1,6 +1,6 @@
-"""Builds the messages that the server sends to workers (`orbit.worker.v1`).
+"""Builds the messages that the server sends to workers (`shared/server_frames.py`) from the domain's values.
 
-Each function returns the text of one frame. JSON written by users (payloads, results of steps) is spliced in as it was
+Each function returns the text of one frame. JSON written by users (payloads, results of steps) is embedded as it was
 sent, so that every digit survives. Instants arrive as microseconds since the epoch and leave as RFC 3339; fencing
 tokens and revisions leave as decimal strings.
 
@@ -9,16 +9,21 @@ The parameter `re` is the sequence number of the worker's message that is being 
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Sequence
-from enum import StrEnum
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal
+
+from msgspec import Raw
 
 from tasks_app.domain.tasks.records.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
+from tasks_app.shared import server_frames as frames
+from tasks_app.shared.declarations import Message
+from tasks_app.shared.server_frames import CancelReason as CancelReason
+from tasks_app.shared.server_frames import RevokeReason as RevokeReason
 from tasks_app.shared.tags import decode_tags
+from tasks_app.shared.worker_frames import encode, raw
 from tasks_app.states import Policy, RetryMode, TaskState
 from workers_app.protocol.client_messages import Capability
 
@@ -31,26 +36,13 @@ if TYPE_CHECKING:
 # Formatting instants is half the work of building a message. The attempts of one transaction share theirs, so a small
 # cache saves most of it.
 _timestamp: Final = lru_cache(maxsize=64)(format_rfc3339)
-_text: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
-
-
-class RevokeReason(StrEnum):
-    """Why an unstarted reservation is no longer the worker's."""
-
-    YIELDED = "YIELDED"  # A more urgent task takes its place.
-    CANCELED = "CANCELED"
-    EXPIRED = "EXPIRED"  # The task's deadline has passed.
-    QUEUE_PAUSED = "QUEUE_PAUSED"
-    CAPACITY = "CAPACITY"  # The worker has no room for it, is draining, or reads its offers too slowly.
-    LEASE_LOST = "LEASE_LOST"  # The reservation has run out.
-
-
-class CancelReason(StrEnum):
-    """Why a running attempt is asked to stop."""
-
-    REQUESTED = "REQUESTED"
-    DEADLINE = "DEADLINE"
-    ATTEMPT_TIMEOUT = "ATTEMPT_TIMEOUT"
+_ITEM_REPLIES: Final[dict[str, Callable[[int, list[Any]], Message]]] = {
+    "started": frames.Started,
+    "renewed": frames.Renewed,
+    "stepped": frames.Stepped,
+    "finished": frames.Finished,
+    "released": frames.Released,
+}
 
 
 def welcome(
@@ -69,40 +61,33 @@ def welcome(
     inquiries: bool = False,
     api_refusal: str | None = None,
 ) -> str:
-    """Answers `hello`. `held` lists the attempts that a resumed session still owns.
+    """Answers `hello`. The members that are always true name the optional features that this release supports."""
+    frame = frames.Welcome(
+        session_id=session_id,
+        node_id=node_id,
+        server_time=_timestamp(server_time),
+        scan_cycle_ms=scan_cycle_ms,
+        reservation_ms=reservation_ms,
+        lease_ms=lease_ms,
+        max_message_bytes=max_message_bytes,
+        namespace_policy=namespace_policy.value,
+        resumed=resumed,
+        held=[_held(task) for task in held],
+        log_bytes_max=log_bytes_max,
+        inquiries=inquiries,
+        api_refusal=api_refusal,
+        start_next=True,
+        retry_requests=True,
+        loss_reports=True,
+        wait_causes=True,
+        snoozes=True,
+    )
+    return _text(frame)
 
-    `log_bytes_max` is only for a worker that announced `logs`, and allows it to send them. The members that are always
-    true tell the worker which optional features of the protocol this release supports. `api_refusal` says why the
-    worker's HTTP requests would fail, if they would.
-    """
-    members = {
-        "type": "welcome",
-        "session_id": session_id,
-        "node_id": node_id,
-        "server_time": _timestamp(server_time),
-        "scan_cycle_ms": scan_cycle_ms,
-        "reservation_ms": reservation_ms,
-        "lease_ms": lease_ms,
-        "max_message_bytes": max_message_bytes,
-        "namespace_policy": namespace_policy.value,
-        "resumed": resumed,
-        "start_next": True,
-        "retry_requests": True,
-        "loss_reports": True,
-        "wait_causes": True,
-        "snoozes": True,
-        "held": [
-            {
-                "attempt_id": task.attempt_id,
-                "fencing_token": str(task.fencing_token),
-                "task_id": task.task_id,
-                "state": task.state.value,
-                "lease_until": _timestamp(task.lease_until),
-            }
-            for task in held
-        ],
-    }
-    return _text(members | _present(log_bytes_max=log_bytes_max, inquiries=inquiries or None, api_refusal=api_refusal))
+
+def _held(task: TaskRow) -> frames.HeldAttempt:
+    token, lease_until = str(task.fencing_token), _timestamp(task.lease_until)
+    return frames.HeldAttempt(task.attempt_id or "", token, task.task_id, task.state.value, lease_until)
 
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
@@ -110,21 +95,20 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
     task = claimed.task
     is_running = task.state is TaskState.RUNNING  # the claim has started it already
     lease_until = _timestamp(task.lease_until)
-    head = _present(
-        type="offer",
-        attempt_id=task.attempt_id,
+    frame = frames.Offer(
+        attempt_id=task.attempt_id or "",
         fencing_token=str(task.fencing_token),
         reserved_until=lease_until,
-        started={"lease_until": lease_until} if is_running else None,
+        started=frames.Lease(lease_until) if is_running else None,
         limited=claimed.is_limited or None,  # It takes a scarce permit, so it should not wait in a worker's reserve.
+        task=_task(claimed, capability, policy, queue_scope, task.attempts if is_running else task.attempts + 1),
     )
-    attempt = task.attempts if is_running else task.attempts + 1
-    return _splice(head, "task", _task(claimed, capability, policy, queue_scope, attempt))
+    return _text(frame)
 
 
 def _task(
     claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None, attempt: int
-) -> str:
+) -> frames.OfferedTask:
     """Returns the `task` member of an offer or an inquiry.
 
     `queue_scope` has the queues that the worker's credential may use, or is None for all. The task's parent is named
@@ -132,7 +116,7 @@ def _task(
     """
     task = claimed.task
     may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
-    members = _present(
+    return frames.OfferedTask(
         task_id=task.task_id,
         queue_id=task.queue_id,
         handler=capability.handler,
@@ -150,140 +134,122 @@ def _task(
         origin=origin_of(task.task_id, task.origin),
         first_task_id=task.first_task_id,
         sequence_key=task.sequence_key,
-        tags=decode_tags(task.tags) or None,
+        tags=list(decode_tags(task.tags)) or None,
         sensitive=True if task.is_sensitive else None,
         repeatable=True if task.retry_mode == RetryMode.SAFE else None,
         exclusive=True if task.has_exclusive_key else None,
+        payload=Raw(claimed.payload),
     )
-    return _splice(members, "payload", claimed.payload)
 
 
 def inquiries_due() -> str:
-    return _text({"type": "inquiries_due"})
+    return _text(frames.InquiriesDue())
 
 
-def inquiry(question: Question, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None) -> str:
-    """The member of `inquired` that describes the question."""
+def inquiry(
+    question: Question, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None
+) -> frames.Inquiry:
     task = question.about.task
-    head = _present(
+    return frames.Inquiry(
         inquiry_id=question.call.inquiry_id,
         kind=question.kind.value,
         fencing_token=str(task.fencing_token),
+        # A task that was restored from a backup may have no recorded attempt, but attempts are numbered from 1.
+        task=_task(question.about, capability, policy, queue_scope, max(task.attempts, 1)),
         attempt_id=question.attempt_id,
         step=question.step,
+        call=raw(question.step_call),
     )
-    # A task that was restored from a backup may have no recorded attempt, but attempts are numbered from 1.
-    text = _splice(head, "task", _task(question.about, capability, policy, queue_scope, max(task.attempts, 1)))
-    # Insert `call`, which is JSON text already, before the closing brace.
-    return text if question.step_call is None else f'{text[:-1]},"call":{question.step_call}}}'
 
 
-def inquired(*, re: int, inquiry: str | None = None) -> str:
-    head = {"type": "inquired", "re": re}
-    return _text(head) if inquiry is None else _splice(head, "inquiry", inquiry)
+def inquired(*, re: int, inquiry: frames.Inquiry | None = None) -> str:
+    return _text(frames.Inquired(re, inquiry))
 
 
 def answered(*, re: int, outcome: Answered) -> str:
-    members = {"type": "answered", "re": re, "status": outcome.status.value}
-    if outcome.task is not None:
-        members |= {"state": outcome.task.state.value, "revision": str(outcome.task.revision)}
-    if outcome.fault is not None:
-        members |= {"code": outcome.fault.code, "message": outcome.fault.message}
-    return _text(members)
+    task, fault = outcome.task, outcome.fault
+    state, revision = (None, None) if task is None else (task.state.value, str(task.revision))
+    code, message = (None, None) if fault is None else (fault.code, fault.message)
+    return _text(frames.Answered(re, outcome.status.value, state, revision, code, message))
 
 
 def answer(
     kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
 ) -> str:
     """Answers a message that lists several attempts, such as `start` or `finish`, with one item for each."""
-    has_steps = any(result.steps or (result.next and result.next.steps) for result in items)
-    if not has_steps:
-        return _text({"type": kind, "re": re, "items": [_item(result) for result in items]})
-    return _splice({"type": kind, "re": re}, "items", _array(map(_item_with_steps, items)))
+    return _text(_ITEM_REPLIES[kind](re, [_item(result) for result in items]))
 
 
-def _item_with_steps(result: Result) -> str:
-    """Returns the JSON text of an item, with the steps that earlier attempts of its task have recorded."""
-    members = _item(result)
-    # Only the result of a start has steps. In a finish's result, that is `next`: the start of the following attempt.
-    if result.next is not None:
-        del members["next"]
-        return _splice(members, "next", _item_with_steps(result.next))
-    return _splice(members, "steps", _array(map(_step, result.steps))) if result.steps else _text(members)
-
-
-def _item(result: Result) -> dict[str, Any]:
-    """Returns the members of one attempt's result, without its recorded steps."""
-    if result.answer in START_REFUSALS:
-        return {"attempt_id": result.attempt_id, "status": "REFUSED", "code": result.answer.value}
-    members: dict[str, Any] = {"attempt_id": result.attempt_id, "status": result.answer.value}
-    if result.lease_until is not None:
-        members["lease_until"] = _timestamp(result.lease_until)
-    if result.answer is Answer.RENEWED or result.cancel_requested:
-        members["cancel_requested"] = result.cancel_requested
-    if result.may_continue:
-        members["may_continue"] = True
+def _item(result: Result) -> frames.ItemResult:
+    attempt_id, status = result.attempt_id, result.answer
+    started_next = None if result.next is None else _start_item(result.next)
     if result.state is not None:
-        members |= {"state": result.state.value, "revision": str(result.revision)}
-    if result.message is not None:
-        members |= {"code": result.code, "message": result.message}
-    if result.next is not None:
-        members["next"] = _item(result.next)
-    return members
+        committed = frames.CommittedItem if status is Answer.COMMITTED else frames.AlreadyCommittedItem
+        return committed(attempt_id, result.state.value, str(result.revision), started_next)
+    if status is Answer.STARTED or status in START_REFUSALS:
+        return _start_item(result)
+    if status is Answer.RENEWED:
+        code = None if result.message is None else result.code
+        lease_until = _timestamp(result.lease_until)
+        return frames.RenewedItem(attempt_id, lease_until, result.cancel_requested, code, result.message)
+    if status in (Answer.RECORDED, Answer.ALREADY):
+        recorded = frames.RecordedItem if status is Answer.RECORDED else frames.AlreadyRecordedItem
+        return recorded(attempt_id, result.cancel_requested or None)
+    if status is Answer.INVALID:
+        return frames.InvalidItem(attempt_id, result.code, result.message or "")
+    if status is Answer.RELEASED:
+        return frames.ReleasedItem(attempt_id)
+    assert status is Answer.LOST, status
+    return frames.LostItem(attempt_id, result.may_continue or None, started_next)
 
 
-def _step(step: RecordedStep) -> str:
-    if step.is_open:
-        return _text({"name": step.name, "state": "OPEN"})
-    return _splice({"name": step.name, "state": "DONE"}, "result", step.result or "null")
+def _start_item(result: Result) -> frames.StartResult:
+    if result.answer is not Answer.STARTED:
+        return frames.RefusedItem(result.attempt_id, result.answer.value)
+    steps = [_step(step) for step in result.steps] if result.steps else None
+    return frames.StartedItem(result.attempt_id, _timestamp(result.lease_until), steps)
+
+
+def _step(step: RecordedStep) -> frames.OpenStep | frames.DoneStep:
+    return frames.OpenStep(step.name) if step.is_open else frames.DoneStep(step.name, Raw(step.result or "null"))
 
 
 def resized(*, re: int, capacity: int) -> str:
-    return _text({"type": "resized", "re": re, "capacity": capacity})
+    return _text(frames.Resized(re, capacity))
 
 
 def draining(*, re: int, running: int) -> str:
-    return _text({"type": "draining", "re": re, "running": running})
+    return _text(frames.Draining(re, running))
 
 
 def drained() -> str:
-    return _text({"type": "drained"})
+    return _text(frames.Drained())
 
 
 def heartbeat_ack(*, re: int, server_time: int) -> str:
-    return _text({"type": "heartbeat_ack", "re": re, "server_time": _timestamp(server_time)})
+    return _text(frames.HeartbeatAck(re, _timestamp(server_time)))
 
 
 def logged(*, re: int) -> str:
-    return _text({"type": "logged", "re": re})
+    return _text(frames.Logged(re))
 
 
 def revoke(*, attempt_id: str, reason: RevokeReason) -> str:
-    return _text({"type": "revoke", "attempt_id": attempt_id, "reason": reason.value})
+    return _text(frames.Revoke(attempt_id, reason))
 
 
 def cancel(*, attempt_id: str, reason: CancelReason) -> str:
-    return _text({"type": "cancel", "attempt_id": attempt_id, "reason": reason.value})
+    return _text(frames.Cancel(attempt_id, reason))
 
 
 def drain() -> str:
     """Asks the worker to finish or release its attempts and to reconnect elsewhere."""
-    return _text({"type": "drain"})
+    return _text(frames.NodeDrain())
 
 
 def error(*, code: str, message: str, re: int | None = None) -> str:
-    return _text(_present(type="error", code=code, message=message, re=re))
+    return _text(frames.NodeError(code, message, re))
 
 
-def _present(**members: Any) -> dict[str, Any]:
-    """Returns the members that are not None. Callers write `value or None` to leave out a false or empty value too."""
-    return {name: value for name, value in members.items() if value is not None}
-
-
-def _splice(members: dict[str, Any], name: str, raw: str) -> str:
-    """Returns the JSON text of an object with one more member, whose value `raw` is JSON text already."""
-    return f'{_text(members)[:-1]},"{name}":{raw}}}'
-
-
-def _array(texts: Iterable[str]) -> str:
-    return f"[{','.join(texts)}]"
+def _text(frame: Message) -> str:
+    return encode(frame).decode()

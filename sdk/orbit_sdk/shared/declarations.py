@@ -193,13 +193,15 @@ def value_faults(message: Message, path: str = "", **rules: Meta) -> list[Fault]
         if name in rules:
             check = (rules[name].extra or {})["check"]
         found = check(value)
+        if not found:
+            continue
         if isinstance(found, Fault):
             faults.append(found.at(key))
-        elif found:
+        else:
             faults += [fault.at(key) for fault in found]
     for conflict in filter(None, message.conflicts()):
         faults = [*(fault for fault in faults if fault.field != conflict.field), conflict]
-    return [fault.at(path) for fault in faults]
+    return faults and [fault.at(path) for fault in faults]
 
 
 _NestedCheck = Callable[[Any], Fault | list[Fault] | None]
@@ -218,7 +220,8 @@ def _check_of(annotated: inspect.Type) -> _NestedCheck | None:
     info, extra, _ = unwrapped(annotated)
     own: Check | None = extra.get("check")
     if isinstance(info, inspect.StructType):
-        return value_faults
+        has_rules = _field_checks(info.cls) or getattr(info.cls, "conflicts", None) is not Message.conflicts
+        return value_faults if has_rules else None
     element_check = _check_of(info.item_type) if isinstance(info, inspect.CollectionType) else None
     if element_check is None:
         return own

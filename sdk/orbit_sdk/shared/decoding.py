@@ -5,6 +5,7 @@ member by member. Neither refuses duplicate keys: the server's `strict_json.py` 
 """
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final, TypeVar
@@ -61,6 +62,10 @@ def _read(raw: Raw, annotated: inspect.Type, path: str) -> Any:
         raise Malformed(Fault(path, "must not be null"))
     if isinstance(info, inspect.StructType):
         return _read_object(raw, info, path)
+    if isinstance(info, inspect.UnionType):
+        return _read_object(raw, _variant(raw, info, path), path)
+    if isinstance(info, inspect.LiteralType):
+        return _read_word(raw, info.values, path)
     if isinstance(info, inspect.ListType | inspect.VarTupleType):
         elements = _read_array(raw, info, path)
         return elements if isinstance(info, inspect.ListType) else tuple(elements)
@@ -78,6 +83,23 @@ def _as(kind: type[T], raw: Raw, path: str, reason: str) -> T:
         return json.decode(raw, type=kind)
     except ValidationError:
         raise Malformed(Fault(path, reason)) from None
+
+
+def _variant(raw: Raw, union: inspect.UnionType, path: str) -> inspect.StructType:
+    """Return the message of a tagged union that the object names."""
+    variants = {member.tag: member for member in union.types if isinstance(member, inspect.StructType)}
+    tag_field = next(iter(variants.values())).tag_field or ""
+    tag = _as(dict[str, Raw], raw, path, "must be an object").get(tag_field)
+    if tag is None:
+        raise Malformed(Fault(child_path(path, tag_field), "is required"))
+    return variants[_read_word(tag, variants, child_path(path, tag_field))]
+
+
+def _read_word(raw: Raw, allowed: Collection[Any], path: str) -> str:
+    word = _as(str, raw, path, "must be a string")
+    if word not in allowed:
+        raise Malformed(Fault(path, f"must be one of {', '.join(allowed)}", {"allowed": list(allowed)}))
+    return word
 
 
 def _read_object(raw: Raw, info: inspect.StructType, path: str) -> Any:

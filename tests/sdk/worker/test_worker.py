@@ -37,7 +37,7 @@ def test_hello_says_what_the_worker_can_do(node: FakeNode, make_worker: MakeWork
 
     assert (hello.worker_name, hello.capacity, hello.queue_ids) == ("tester", 8, (QUEUE,))
     # The last one runs the chains, groups and chords of the queue.
-    assert hello.handlers == tuple(wire.Capability(*one) for one in [("a", "v1"), ("a", "v2"), ("orbit.flow", "v1")])
+    assert list(hello.capabilities()) == [("a", "v1"), ("a", "v2"), ("orbit.flow", "v1")]
     assert (hello.resource_keys, hello.normal_reserved_slots, hello.session_id) == (False, 0, None)
     assert hello.sdk and hello.sdk.startswith("orbit-sdk/")
 

@@ -1,17 +1,23 @@
 """Opens and changes worker sessions in the database."""
 
-from dataclasses import replace
 from typing import Any
 
+from msgspec.structs import replace
+
+from tasks_app.shared.worker_frames import DeclaredHandler
 from tests.tasks_app.factories import Tenant
 from workers_app import sessions
 from workers_app.models import WorkerSession
-from workers_app.protocol.client_messages import Capability, Hello
+from workers_app.protocol.client_messages import Hello
 from workers_app.sessions import OpenedSession
+
+HANDLERS = (DeclaredHandler("h", "1"),)
 
 
 def open_session(tenant: Tenant, *, connection_id: str = "c" * 32, **changes: Any) -> OpenedSession:
-    hello = Hello("w", 4, (tenant.queue_id,), (Capability("h", "1"),), True, 0, session_id=None, sdk=None)
+    hello = Hello(
+        protocol=1, worker_name="w", capacity=4, queue_ids=(tenant.queue_id,), handlers=HANDLERS, resource_keys=True
+    )
     return sessions.open_session(
         tenant.principal, replace(hello, **changes), node_id="node", connection_id=connection_id
     )

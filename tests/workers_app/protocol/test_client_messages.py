@@ -64,11 +64,13 @@ def test_every_message_is_taken_and_fits_the_published_schema(name: str) -> None
 
 
 def test_hello_carries_all_that_the_worker_said_and_defaults_for_the_rest() -> None:
-    always = ("reports-1", 8, (QUEUE_ID,), (Capability("object.prepare", "v1"),))
     more = {"resource_keys": True, "normal_reserved_slots": 2, "session_id": SESSION_ID, "sdk": "orbit-sdk/1.0"}
+    full, plain = parse(hello(**more)), parse(hello())
     assert fits_schema(hello(**more))
-    assert parse(hello(**more)) == Hello(*always, **more)
-    assert parse(hello()) == Hello(*always, resource_keys=False, normal_reserved_slots=0, session_id=None, sdk=None)
+    assert (plain.worker_name, plain.capacity, plain.queue_ids) == ("reports-1", 8, (QUEUE_ID,))
+    assert list(plain.capabilities()) == [Capability("object.prepare", "v1")]
+    assert [getattr(full, name) for name in more] == list(more.values())
+    assert [getattr(plain, name) for name in more] == [False, 0, None, ""]
 
 
 def test_simple_messages_carry_their_sequence_number() -> None:
@@ -102,18 +104,14 @@ def test_sequence_numbers_may_come_in_any_order_and_size(seq: int) -> None:
         '{"type":"heartbeat","seq":NaN}',
         '\ufeff{"type":"heartbeat","seq":1}',
         '{"type":"heartbeat\\ud800","seq":1}',
-        '{"type":"finish","seq":1,"items":[{"attempt_id":"a","result":{"k":1,"k":2}}]}',
+        '{"type":"finish","seq":1,"items":[{"attempt_id":"a","fencing_token":"1","outcome":"LOST","outcome":"LOST"}]}',
+        '{"type":"finish","seq":1,"items":[],"items":[{"attempt_id":"a","fencing_token":"1","outcome":"CANCELED"}]}',
+        '{"type":"start","seq":1,"items":[{"attempt_id":"\\ud800","fencing_token":"1"}]}',
+        pytest.param('{"type":"finish","seq":1,"items":' + "[" * 100_000, id="brackets that never close"),
     ],
 )
 def test_text_that_is_not_strict_json_ends_the_connection(text: str) -> None:
     assert refusal(text).message
-
-
-def test_nesting_deeper_than_the_limit_ends_the_connection() -> None:
-    # The frame, its items, the item and the result are four levels already.
-    deepest: Any = json.loads("[" * (JSON_DEPTH_MAX - 3) + "]" * (JSON_DEPTH_MAX - 3))
-    assert one("finish", succeeded(result=deepest)).fault is None
-    assert "nested" in refusal(with_items("finish", succeeded(result=[deepest]))).message
 
 
 SPOILED: list[tuple[str, Frame]] = [
@@ -183,27 +181,17 @@ SPOILED: list[tuple[str, Frame]] = [
     ("an item with more", with_items("start", held(outcome="SUCCEEDED"))),
     ("a token as number", with_items("start", held(fencing_token=7))),
     ("an attempt as number", with_items("start", held(attempt_id=7))),
-    ("progress without percent", with_items("renew", held(progress={"message": "x"}))),
-    ("progress with more", with_items("renew", held(progress={"percent": 1, "eta": 2}))),
-    ("progress null", with_items("renew", held(progress=None))),
-    ("percent a string", with_items("renew", held(progress={"percent": "50"}))),
-    ("percent a float", with_items("renew", held(progress={"percent": 50.5}))),
-    ("progress message a number", with_items("renew", held(progress={"percent": 1, "message": 2}))),
+    ("bad data beside an unknown field", with_items("finish", succeeded(result="\ud83d", output=1))),
+    ("bad data beside a bad token", with_items("finish", succeeded(result="\ud83d", fencing_token=7))),
+    ("next without a token", with_items("finish", succeeded(next={"attempt_id": ATTEMPT_ID}))),
+    ("half a character as a field", with_items("finish", succeeded(**{"\ud83d": 1}))),
+    ("a result in a renewal", with_items("renew", held(result=1))),
+    ("a finding that is none", CLIENT_FRAMES["answer"] | {"finding": "MAYBE"}),
     ("outcome missing", with_items("finish", held())),
     ("outcome unknown", with_items("finish", held(outcome="DONE"))),
     ("outcome in another case", with_items("finish", held(outcome="succeeded"))),
     ("outcome null", with_items("finish", held(outcome=None))),
     ("finish with more", with_items("finish", succeeded(output=1))),
-    ("error null", with_items("finish", failed(error=None))),
-    ("error a string", with_items("finish", failed(error="boom"))),
-    ("error without code", with_items("finish", failed(error={"message": "m"}))),
-    ("error without message", with_items("finish", failed(error={"code": "C"}))),
-    ("error with more", with_items("finish", failed(error={"code": "C", "message": "m", "trace": 1}))),
-    ("error code a number", with_items("finish", failed(error={"code": 5, "message": "m"}))),
-    ("retryable a string", with_items("finish", failed(retryable="no"))),
-    ("retryable null", with_items("finish", failed(retryable=None))),
-    ("retry_after_ms a float", with_items("finish", failed(retry_after_ms=1.5))),
-    ("retry_after_ms null", with_items("finish", failed(retry_after_ms=None))),
 ]
 
 
@@ -218,7 +206,7 @@ def test_what_does_not_validate_ends_the_connection(frame: Frame) -> None:
         (hello(capacity=0), "capacity"),
         (hello(queues=["x"]), "queues[0]"),
         (with_items("start", held(), held(attempt_id=7)), "items[1].attempt_id"),
-        (with_items("finish", failed(error={"code": "C"})), "items[0].error.message"),
+        (with_items("finish", failed(), failed(output=1)), "items[1].output"),
         ({"type": "heartbeat", "seq": 5, "Seq": 6}, "Seq"),
     ],
 )
@@ -262,6 +250,73 @@ def test_normal_reserved_slots_fit_the_policy(policy: Policy, slots: int) -> Non
 
 
 # -- Faults of one item
+
+DEEPEST_RESULT = "[" * (JSON_DEPTH_MAX - 3) + "]" * (JSON_DEPTH_MAX - 3)  # inside the frame, its items and the item
+BAD_JSON = {
+    "half a character": r'"hi \ud83d"',
+    "half a character in a key": r'{"\ude00": 1}',
+    "one level too deep": f"[{DEEPEST_RESULT}]",
+    "deeper than Python's stack": '[{"]":' * 20_000 + "1" + "}]" * 20_000,
+    "NaN": "[NaN]",
+    "a key twice": '{"k":1,"k":2}',
+}
+# Each place of an item that holds a task's data, and what is wrong there besides BAD_JSON.
+DATA_PLACES = {
+    "result": ("finish", succeeded(result="RAW"), [f'"{"x" * RESULT_BYTES_MAX}"']),
+    "error": ("finish", failed(error="RAW"), ["null", '"boom"', '{"code":"C"}', '{"code":"C","message":"","a":1}']),
+    "error.code": ("finish", failed(error={"code": "RAW", "message": "m"}), ["5", r'"\u0000"']),
+    "error.message": ("finish", canceled(error={"code": "C", "message": "RAW"}), ["null", r'"\u0000"']),
+    "error.details": ("finish", failed(outcome="LOST", error={"code": "C", "message": "m", "details": "RAW"}), []),
+    "retryable": ("finish", failed(retryable="RAW"), ['"no"', "null"]),
+    "retry_after_ms": ("finish", failed(retry_after_ms="RAW"), ["1.5", "null", "9" * 5000]),
+    "wait.until": ("finish", held(outcome="WAITING", wait={"until": "RAW"}), ['"tomorrow"', "null"]),
+    "wait.signals": ("finish", held(outcome="WAITING", wait={"signals": ["RAW"]}), ["7", r'"\u0000"']),
+    "snooze.after_ms": ("finish", held(outcome="WAITING", snooze={"after_ms": "RAW"}), ["0.5", "-1"]),
+    "snooze.hold": ("finish", held(outcome="WAITING", snooze={"after_ms": 1, "hold": "RAW"}), ['"all"']),
+    "name": ("step", held(name="RAW", event="BEGUN"), ["7", r'"\u0000"']),
+    "result ": ("step", held(name="a", event="DONE", result="RAW"), []),
+    "reconcile.call": ("step", held(name="a", event="BEGUN", reconcile={"after_ms": 0, "call": "RAW"}), []),
+    "progress": ("renew", held(progress="RAW"), ["null", '{"message":"x"}', '{"percent":1,"eta":2}']),
+    "progress.percent": ("renew", held(progress={"percent": "RAW"}), ["33.3", "null", '"50"']),
+    "progress.message": ("renew", held(progress={"percent": 1, "message": "RAW"}), ["2", r'"\u0000"']),
+}
+
+
+@pytest.mark.parametrize("place", DATA_PLACES)
+def test_bad_data_spoils_only_its_item_and_is_named(place: str) -> None:
+    kind, item, more = DATA_PLACES[place]
+    sound = CLIENT_FRAMES[kind]["items"][0]
+    for raw in (*BAD_JSON.values(), *more):
+        before, spoiled, after = items(kind, sound, with_raw(item, raw), sound)
+        reason = spoiled.progress_fault if kind == "renew" else spoiled.fault.message
+        assert reason.startswith(place.strip()), raw[:40]
+        assert spoiled.ref == HELD
+        assert before == after == one(kind, sound)
+
+
+def test_the_deepest_result_survives_beside_one_that_is_deeper() -> None:
+    deepest, deeper = (with_raw(succeeded(result="RAW"), raw) for raw in (DEEPEST_RESULT, f"[{DEEPEST_RESULT}]"))
+    assert items("finish", deepest, deeper)[0].result == DEEPEST_RESULT
+
+
+@pytest.mark.parametrize("raw", BAD_JSON.values(), ids=BAD_JSON)
+def test_an_answer_with_bad_data_is_invalid(raw: str) -> None:
+    reply = parse_client_message(with_raw(CLIENT_FRAMES["answer"] | {"result": "RAW"}, f"[[{raw}]]")).reply
+    assert (reply.task_id, reply.result) == (ATTEMPT_ID, None)
+    assert reply.fault.message.startswith("result")
+
+
+@pytest.mark.parametrize(
+    ("members", "stored"),
+    [
+        ({"text": "hi \ud83d\0 😀"}, "hi \ufffd\ufffd 😀\n"),
+        ({"text": "a\0"}, "a\ufffd\n"),
+        ({"text": 7}, "[invalid log item: text: must be a string]\n"),
+        ({"text": "a", "dropped": -1}, "a\n[invalid log item: dropped: must be 0 to 1000000]\n"),
+    ],
+)
+def test_a_log_keeps_what_it_can(members: Frame, stored: str) -> None:
+    assert [item.text for item in items("log", held(**members), held(text="other"))] == [stored, "other\n"]
 
 
 @pytest.mark.parametrize(
@@ -461,8 +516,13 @@ def _is_clean(frame: Frame) -> bool:
         message = parse(frame)
     except ProtocolError:
         return False
+    if isinstance(message, messages.Answer):
+        return message.reply.fault is None
     return not any(
-        item.ref.fencing_token == NO_TOKEN or item.fault or getattr(item, "progress_fault", None)
+        item.ref.fencing_token == NO_TOKEN
+        or item.fault
+        or getattr(item, "progress_fault", None)
+        or "[invalid" in getattr(item, "text", "")
         for item in getattr(message, "items", ())
     )
 
@@ -495,7 +555,7 @@ def test_codec_and_schema_agree_on_frames_spoiled_in_one_place(data: st.DataObje
 
 
 def test_a_worker_that_needs_a_newer_server_is_refused() -> None:
-    assert parse(hello(min_server_version="1.10")) == parse(hello())
+    assert isinstance(parse(hello(min_server_version="1.10")), Hello)
 
     with pytest.raises(ProtocolError, match=r"min_server_version: .* upgrade the server"):
         parse(hello(min_server_version="10.0"))

@@ -1,11 +1,13 @@
 """The published documents describe the codec."""
 
+from typing import get_args
+
 import pytest
 from jsonschema import Draft202012Validator
 
+from tasks_app.shared.worker_frames import WorkerMessage
 from tests.support.json_documents import objects, resolve
 from tests.workers_app.protocol.frames import ATTEMPT_ID, CLIENT_FRAMES, fits_schema, held, with_items
-from workers_app.protocol.client_messages import _READERS
 from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNSOLICITED, worker_asyncapi, worker_schema
 
 
@@ -14,7 +16,7 @@ def test_schema_is_a_valid_2020_12_schema() -> None:
 
 
 def test_every_client_message_has_a_schema_an_example_and_a_reader() -> None:
-    assert set(ANSWERS) == set(CLIENT_FRAMES) == {"hello", *_READERS}
+    assert set(ANSWERS) == set(CLIENT_FRAMES) == {frame.__struct_config__.tag for frame in get_args(WorkerMessage)}
 
 
 def test_every_object_of_the_protocol_is_closed() -> None:

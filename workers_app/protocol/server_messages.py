@@ -183,7 +183,7 @@ def answer(
 def _item(result: Result) -> frames.ItemResult:
     attempt_id, status = result.attempt_id, result.answer
     started_next = None if result.next is None else _start_item(result.next)
-    if result.state is not None:
+    if result.state is not None and status in (Answer.COMMITTED, Answer.ALREADY):
         committed = frames.CommittedItem if status is Answer.COMMITTED else frames.AlreadyCommittedItem
         return committed(attempt_id, result.state.value, str(result.revision), started_next)
     if status is Answer.STARTED or status in START_REFUSALS:

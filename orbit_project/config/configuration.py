@@ -325,7 +325,7 @@ class Configuration:
         secret=True,
     )
     site_url: str | None = _setting(
-        alert_values.SITE_URL, None, "The server's URL in an operator's browser, for the links in alerts"
+        alert_values.SITE_URL, None, "The server's public URL, for the links in alerts and for credentials files"
     )
     alert_emails: tuple[str, ...] = _setting(
         alert_values.MAIL_ADDRESS_LIST, None, "The recipients of alerts about all tenants. Needs ORBIT_SMTP_URL"

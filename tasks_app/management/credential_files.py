@@ -52,9 +52,10 @@ def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, ac
 
     If the write fails, the credential is revoked. Raises CommandError.
     """
-    # Only a loopback address is certain to be the one that clients use. Any other may be behind a load balancer.
+    # A server that listens on any other address than a loopback one may be behind a load balancer.
     address = settings.ORBIT.http_addr
-    members: dict[str, Any] = {"url": f"http://{address}"} if address.is_loopback and address.port else {}
+    url = settings.ORBIT.site_url or (f"http://{address}" if address.is_loopback and address.port else None)
+    members: dict[str, Any] = {"url": url} if url else {}
 
     def make() -> str:
         members.update(issue())

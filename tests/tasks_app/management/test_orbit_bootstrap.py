@@ -1,5 +1,6 @@
 """orbit_bootstrap: idempotent, honest about what differs, silent about the token."""
 
+import dataclasses
 import errno
 import json
 import os
@@ -55,6 +56,11 @@ def test_makes_everything_that_is_missing(tmp_path: Path) -> None:
     assert members["namespace_id"] == namespace.namespace_id
     assert members["queues"] == {queue.name: queue.queue_id for queue in Queue.objects.all()}
     assert sorted(members["queues"]) == ["Mail", "mail"]
+
+
+def test_the_file_has_the_public_url(tmp_path: Path, settings) -> None:
+    settings.ORBIT = dataclasses.replace(settings.ORBIT, site_url="https://example.com/orbit")
+    assert made(tmp_path / "c", *BASE)["url"] == "https://example.com/orbit"
 
 
 def test_writes_exactly_the_members_of_the_contract(tmp_path: Path) -> None:

@@ -127,7 +127,7 @@ def test_each_scheduled_time_fires_once_during_a_deploy_that_changes_the_schedul
     assert project.rows("SELECT active_version, versions FROM orbit_plan") == [(2, 2)]
 
 
-def test_a_project_gets_an_operator_and_moves_to_a_separate_node(project: Project) -> None:
+def test_a_project_gets_an_operator_and_moves_to_a_separate_node(project: Project, tmp_path) -> None:
     copy_schema(project.database_url)
     web, own = project.web(), project.start("own")
     url = own.wait_until_ready()
@@ -136,6 +136,10 @@ def test_a_project_gets_an_operator_and_moves_to_a_separate_node(project: Projec
     operator = ("--noinput", "--username", "ada", "--email", "")
     project.manage("orbit_server", "createsuperuser", *operator, DJANGO_SUPERUSER_PASSWORD="correct horse")
     assert project.rows("SELECT username FROM auth_user WHERE is_superuser") == [("ada",)]
+    file = tmp_path / "credentials.json"
+    issue = ("issue", "--application", "django", "--namespace", "production", "--output", str(file))
+    project.manage("orbit_server", "orbit_credential", *issue, ORBIT_SITE_URL="https://example.com/orbit")
+    assert "example.com" not in file.read_text()  # The project's site serves no API.
     login = httpx2.get(f"{url}/admin/login/", trust_env=False, timeout=SECONDS)
     assert (login.status_code, "Secure" in login.headers["set-cookie"]) == (200, True)  # It is not in debug mode.
     own.process.terminate()

@@ -17,6 +17,9 @@ from orbit_sdk.contrib.django.server.options import node_options, project_folder
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.running.system.execs import replace_process
 
+_WRITE_CREDENTIALS = (["orbit_bootstrap"], ["orbit_credential"])
+_SITE_SETTINGS = ("ORBIT_SITE_URL", "ORBIT_ALERT_", "ORBIT_SMTP_")  # prefixes; the last two require the first
+
 
 class Command(DatabaseCommand):
     help = (
@@ -35,6 +38,9 @@ class Command(DatabaseCommand):
             server, environ = _server_command(backend, server_arguments)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
+        if server_arguments[:1] in _WRITE_CREDENTIALS:
+            # Here the site's URL leads to the project, which serves no API. A credentials file must not have it.
+            environ = {name: value for name, value in environ.items() if not name.startswith(_SITE_SETTINGS)}
         # The server replaces this process, so that it gets the terminal, the signals and the exit status.
         replace_process([*server, *server_arguments], environ=environ)
 

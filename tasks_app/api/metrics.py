@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from django.conf import settings
 from django.db import Error, connections
+from prometheus_client import disable_created_metrics
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import REGISTRY, Collector, CollectorRegistry
@@ -171,6 +172,8 @@ def _gauge(name: str, text: str, labels: Sequence[str]) -> GaugeMetricFamily:
 def _unlabeled_gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(name, text, value=value)
 
+
+disable_created_metrics()  # Each series of a counter would have a second one, with the time of its creation.
 
 # Create the series of known label values at 0, because Prometheus misses the first increase of a new series.
 for _counter, _values in (

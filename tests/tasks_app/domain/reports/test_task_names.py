@@ -16,7 +16,7 @@ from tests.tasks_app import factories as f
 
 
 @pytest.fixture(autouse=True)
-def nothing_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
+def nothing_recorded(database: None, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in vars(Recorder()).items():
         monkeypatch.setattr(recorder, name, value)
 

@@ -14,6 +14,7 @@ from orbit_project.protocol_documents import (
     worker_json_schema,
 )
 from tasks_app.api import urls as tasks_api
+from workers_app import api as workers_api
 
 urlpatterns = [
     path("", RedirectView.as_view(pattern_name="admin:index")),  # for a user who opens the node's address
@@ -22,6 +23,7 @@ urlpatterns = [
     path("admin/i18n/setlang/", set_language, name="set_language"),
     path("admin/", admin.site.urls),
     *tasks_api.urlpatterns,
+    *workers_api.urlpatterns,
     *lifecycle_api.urlpatterns,
     path("v1/worker-schema.json", worker_json_schema),
     path("v1/worker-asyncapi.json", worker_asyncapi_document),

@@ -6,7 +6,7 @@ admin pages of `tasks_app`, which may not import this app.
 
 import json
 from collections import Counter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from django.contrib import admin
@@ -37,15 +37,13 @@ from tasks_app.models import Queue, Task
 from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED
 from workers_app.connected_workers import running_per_session, silent_workers, stranded
-from workers_app.models import WorkerSession
+from workers_app.models import APP_VERSION_MARK, Versions, WorkerSession
 from workers_app.operators import ATTEMPTS_SCANNED_MAX, Right, drain_session, lost_leases
 
 OWNED_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
 QUEUES_IN_LIST_MAX: Final = 6
 _FLOW_NOTE: Final = _("built in, runs task workflows")
-# A session's `sdk` column has the SDK's version. This mark and the application's version may follow it.
-_APP_VERSION_MARK: Final = " app/"
 
 add_tile(
     "workers",
@@ -83,18 +81,6 @@ def _workers_with(credential_id: str) -> list[str]:
 credentials.register_connection_lookup(_workers_with)
 
 
-class Versions(NamedTuple):
-    """The versions that a worker reports. Each is empty if it is not reported."""
-
-    sdk: str
-    app: str
-
-    @classmethod
-    def parse(cls, reported: str | None) -> "Versions":
-        sdk, _mark, app = (reported or "").partition(_APP_VERSION_MARK)
-        return cls(sdk, app)
-
-
 def _contains(column: str, text: str) -> Q:
     """Returns a case-sensitive substring match, which tests both LIKE and INSTR.
 
@@ -127,7 +113,7 @@ class AppVersionFilter(VersionFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         if not self.value():
             return queryset
-        ending = _APP_VERSION_MARK + self.value()
+        ending = APP_VERSION_MARK + self.value()
         return queryset.filter(Exact(Suffix("sdk", len(ending)), ending))
 
 
@@ -139,7 +125,7 @@ class SdkVersionFilter(VersionFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         if not self.value():
             return queryset
-        return queryset.filter(Q(sdk=self.value()) | Q(sdk__startswith=self.value() + _APP_VERSION_MARK))
+        return queryset.filter(Q(sdk=self.value()) | Q(sdk__startswith=self.value() + APP_VERSION_MARK))
 
 
 class HandlerFilter(filters.NameFilter):

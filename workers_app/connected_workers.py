@@ -1,21 +1,24 @@
 """Reads which workers are connected to any server and accept tasks, and which tasks have no worker to run them.
 
-The admin pages, the explanations of why a task waits, and `claiming/peers.py` use it.
+The admin pages, the API, the explanations of why a task waits, and `claiming/peers.py` use it.
 """
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import datetime
+from itertools import islice
 from typing import NamedTuple
 
-from django.db.models import Count, Min
+from django.db.models import Count, Min, QuerySet
 
 from tasks_app.databases.index_hints import using_index
-from tasks_app.databases.transactions import Tx, reading
+from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, AttentionSummary, Tenants, filter_by_tenants
 from tasks_app.domain.reports.ready_groups import ready_groups
 from tasks_app.domain.tasks.queries.wait_reasons import Worker
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Handler, HandlerPause, Queue, Task
 from tasks_app.states import Lane, TaskState
@@ -35,8 +38,7 @@ def connected_workers(*namespace_ids: str) -> list[Worker]:
 
 def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
     """Like `connected_workers`, for a caller that knows the database's time."""
-    alive = WorkerSession.objects.filter(seen_at__gt=now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
-    accepting = alive.filter(disconnected_at=None, capacity__gt=0, draining=False, drain_requested_at=None)
+    accepting = sessions_at(now_us).filter(capacity__gt=0, draining=False, drain_requested_at=None)
     return [
         Worker(
             session_id=session.session_id,
@@ -48,6 +50,48 @@ def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
             steps=session.steps,
         )
         for session in accepting.filter(namespace_id__in=namespace_ids)
+    ]
+
+
+def sessions_at(now_us: int) -> QuerySet[WorkerSession]:
+    """Returns the sessions that are connected and have a recent heartbeat."""
+    return WorkerSession.objects.filter(disconnected_at=None, seen_at__gt=now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
+
+
+class ListedWorker(NamedTuple):
+    """A session, with the queues and running tasks that a credential may see."""
+
+    session: WorkerSession
+    queues: list[str]  # their names
+    running: int
+
+
+def page(
+    principal: Principal, queue_id: str | None, app_version: str | None, limit: int, after: str | None
+) -> tuple[list[ListedWorker], str | None]:
+    """Returns up to `limit` connected workers, and the session ID to continue after, which is None at the end.
+
+    Raises NotFound or PermissionDenied for the queue.
+    """
+    sessions = sessions_at(database_now_us()).filter(namespace_id=principal.namespace_id, pk__gt=after or "")
+    if queue_id is not None:
+        sessions = sessions.filter(queue_ids__contains=queues.get(principal, queue_id).pk)
+    matching = (
+        session
+        for session in sessions.order_by("pk")
+        if any(map(principal.in_scope, json.loads(session.queue_ids))) and app_version in (None, session.versions.app)
+    )
+    found = list(islice(matching, limit + 1))
+    return listed(principal, found[:limit]), found[limit - 1].pk if len(found) > limit else None
+
+
+def listed(principal: Principal, sessions: Sequence[WorkerSession]) -> list[ListedWorker]:
+    queue_ids = [list(filter(principal.in_scope, json.loads(session.queue_ids))) for session in sessions]
+    names = dict(Queue.objects.filter(pk__in=set().union(*queue_ids)).values_list("pk", "name"))
+    running = running_per_session(names) if names else {}
+    return [
+        ListedWorker(session, sorted(names[queue_id] for queue_id in own), running.get(session.pk, 0))
+        for session, own in zip(sessions, queue_ids, strict=True)
     ]
 
 
@@ -91,14 +135,14 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
     Paused queues and handlers are left out, because their tasks are meant to wait.
     """
     busy = filter_by_tenants(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
-    queues = list(busy.select_related("application").order_by("application__name", "name"))
+    busy_queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:
-        handler_ids_per_queue = [_waiting_handlers(tx, queue) for queue in queues]
+        handler_ids_per_queue = [_waiting_handlers(tx, queue) for queue in busy_queues]
     handlers = Handler.objects.in_bulk({ref for refs in handler_ids_per_queue for ref in refs})
-    workers = connected_workers(*{queue.namespace_id for queue in queues})
+    workers = connected_workers(*{queue.namespace_id for queue in busy_queues})
     paused = set(HandlerPause.objects.values_list("namespace_id", "handler")) if handlers else set()
     labels = []
-    for queue, refs in zip(queues, handler_ids_per_queue, strict=True):
+    for queue, refs in zip(busy_queues, handler_ids_per_queue, strict=True):
         can_run = {pair for worker in workers if queue.pk in worker.queue_ids for pair in worker.handlers}
         for ref in refs:
             handler = handlers[ref]

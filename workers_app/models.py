@@ -4,12 +4,29 @@ A session outlives its connection. A worker that reconnects with its `session_id
 recorded in the task rows, not in the session.
 """
 
+from typing import Final, NamedTuple
+
 from django.db import models
 
 from tasks_app import limits
 from tasks_app.fields import ExactTextField, IdField, InstantField, LongTextField, Reference
 from tasks_app.models.constraints import exactly_when, in_range
 from tasks_app.models.tenancy import Namespace
+
+# A session's `sdk` column has the SDK's version. This mark and the application's version may follow it.
+APP_VERSION_MARK: Final = " app/"
+
+
+class Versions(NamedTuple):
+    """The versions that a worker reports. Each is empty if it is not reported."""
+
+    sdk: str
+    app: str
+
+    @classmethod
+    def parse(cls, reported: str | None) -> "Versions":
+        sdk, _mark, app = (reported or "").partition(APP_VERSION_MARK)
+        return cls(sdk, app)
 
 
 class WorkerSession(models.Model):
@@ -59,3 +76,7 @@ class WorkerSession(models.Model):
 
     def __str__(self) -> str:
         return f"{self.worker_name} ({self.session_id})"
+
+    @property
+    def versions(self) -> Versions:
+        return Versions.parse(self.sdk)

@@ -1,14 +1,19 @@
-"""Drains worker sessions and counts their lost leases, for operators on the admin site."""
+"""Drains worker sessions and counts their lost leases, for the admin site and the API."""
 
+import json
 from collections.abc import Collection
 from enum import Enum
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, reading, run_transaction
+from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
 from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, clean_reason, require_own_namespace
-from tasks_app.errors import NotFound, RevisionConflict
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import NotFound, RevisionConflict, first_or_not_found
+from tasks_app.instants import to_datetime
 from tasks_app.states import AttemptState
+from workers_app.connected_workers import sessions_at
 from workers_app.models import WorkerSession
 
 ABSENT = "no such worker session"
@@ -39,18 +44,40 @@ def drain_session(
             raise NotFound(ABSENT)
         if session.connection_id is None or session.connection_id != connection_id:
             raise RevisionConflict("the worker has disconnected or reconnected since the session was read")
-        if session.drain_requested_at is not None:
-            return False
-        WorkerSession.objects.filter(session_id=session_id).update(drain_requested_at=tx.now_us)
-        data = {"worker_name": session.worker_name, "node_id": session.node_id}
-        audit.write(
-            tx, operator.actor, "worker.drain", "worker_session", session_id,
-            namespace_id=namespace_id, reason=reason, data=data,
-        )  # fmt: skip
-        return True
+        return _request_drain(tx, session, operator.actor, reason)
 
-    # If it is unknown whether the commit succeeded, run again: a second request changes nothing.
-    return run_transaction(run, on_unknown=lambda: run_transaction(run))
+    return run_idempotent_transaction(run)  # A second request changes nothing.
+
+
+def drain_for(principal: Principal, session_id: str, *, actor: Actor, reason: str | None) -> WorkerSession:
+    """Requests a drain for a client of the API, and returns the session.
+
+    Raises NotFound unless the worker is connected, and PermissionDenied unless all its queues are in the scope.
+    """
+
+    def run(tx: Tx) -> WorkerSession:
+        connected = sessions_at(tx.now_us).filter(pk=session_id, namespace_id=principal.namespace_id)
+        session = first_or_not_found(connected.select_for_update(), "no such worker is connected")
+        for queue_id in json.loads(session.queue_ids):
+            principal.require_queue(queue_id)
+        _request_drain(tx, session, actor, reason)
+        return session
+
+    return run_idempotent_transaction(run)
+
+
+def _request_drain(tx: Tx, session: WorkerSession, actor: Actor, reason: str | None) -> bool:
+    """Marks a locked session for a drain. Returns False if it was marked already."""
+    if session.drain_requested_at is not None:
+        return False
+    session.drain_requested_at = to_datetime(tx.now_us)
+    session.save(update_fields=["drain_requested_at"])
+    data = {"worker_name": session.worker_name, "node_id": session.node_id}
+    audit.write(
+        tx, actor, "worker.drain", "worker_session", session.pk,
+        namespace_id=session.namespace_id, reason=reason, data=data,
+    )  # fmt: skip
+    return True
 
 
 def lost_leases(session_ids: Collection[str]) -> dict[str, int]:

@@ -62,6 +62,7 @@ from orbit_sdk.models.tasks import (
     Waiting,
 )
 from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
+from orbit_sdk.models.workers import ConnectedWorker
 from orbit_sdk.shared.version import VERSION as __version__
 from orbit_sdk.states import (
     BatchStatus,
@@ -102,7 +103,7 @@ __all__ += ["Schedule", "SubmitTask"]
 __all__ += ["CancelResult", "ReconcileResult", "RunNowResult", "SkippedTask", "UnknownTask"]
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
 __all__ += ["Attempt", "ChildCounts", "HaltedSequence", "LateReport", "OperationEvent", "QueueDepth"]
-__all__ += ["Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]
+__all__ += ["ConnectedWorker", "Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]
 __all__ += ["Queue", "QueueKey", "QueueStats", "Receipt", "Reconciliation", "Step"]
 __all__ += ["Task", "TaskError", "TaskSummary", "Waiting"]
 __all__ += ["BatchStatus", "Decision", "EventType", "OperationDecision", "OperationState", "Policy", "RetryMode"]

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from orbit_sdk.cli.commands import dead_letters, plans, queues, sequences, setup, submitting, tasks, worker
+from orbit_sdk.cli.commands import dead_letters, plans, queues, sequences, setup, submitting, tasks, worker, workers
 from orbit_sdk.cli.options import checked_duration
 from orbit_sdk.cli.project import Project
 from orbit_sdk.cli.session import ExitCode, print_json, session
@@ -78,6 +78,7 @@ def _create_app(connection: str, *, add_completion: bool) -> typer.Typer:
     app.add_typer(queues.app, name="queue")
     app.add_typer(plans.app, name="plan")
     app.command()(worker.worker)
+    app.add_typer(workers.app, name="workers")
     app.command()(setup.env)
     app.command()(setup.doctor)
     return app

@@ -197,6 +197,8 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
 
     create_queue = _awaitable(OrbitClient.create_queue)
     list_queues = _iterable(OrbitClient.list_queues)
+    list_workers = _iterable(OrbitClient.list_workers)
+    drain_worker = _awaitable(OrbitClient.drain_worker)
     get_queue = _awaitable(OrbitClient.get_queue)
     update_queue = _awaitable(OrbitClient.update_queue)
     pause_queue = _awaitable(OrbitClient.pause_queue)

@@ -316,6 +316,8 @@ class _MemoryTransport:
                 return UnknownTasks(store).reconcile(document)
             case "GET /v1/halted-sequences":
                 return _page(self._halted_sequences(), query)
+            case "GET /v1/workers":  # No worker connects to an in-memory Orbit.
+                return _page([], query)
             case "GET /v1/unknown-tasks":
                 return UnknownTasks(store).page(query)
             case "POST /v1/tasks/{id}:signal":

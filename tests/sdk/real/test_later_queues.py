@@ -36,6 +36,7 @@ CALLS = {
     "queue_stats": lambda client, queue: client.queue_stats(queue),
     "set_queue_key": lambda client, queue: client.set_queue_key(queue, "customer", weight=2),
     "list_queue_keys": lambda client, queue: client.list_queue_keys(queue),
+    "list_workers": lambda client, queue: client.list_workers(queue=queue),
     "delete_queue": lambda client, queue: client.delete_queue(queue),
 }
 

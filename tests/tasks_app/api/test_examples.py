@@ -57,6 +57,7 @@ def try_tasks(reader: Reader, node: Any) -> None:
         worker.start(*offers)
         for offer in offers[2:]:
             worker.finish(offer, "FAILED", error={"code": "BROKEN", "message": "broken"})
+        reader.send("drain_worker", reader.send("list_workers")["items"][-1])
     expire_leases(node.site.database_url, queue_id)
     unknown, also_unknown, failed, also_failed, _ = (api.task(offer["task"]["task_id"]) for offer in offers)
     reader.send("reconcile_task", unknown)

@@ -26,6 +26,7 @@ from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller, plan_definition, task_body
 from tests.tasks_app.api.routes import operations
 from tests.tasks_app.factories import Tenant
+from tests.workers_app.connected import connected_session
 
 pytestmark = pytest.mark.each_engine
 
@@ -148,6 +149,8 @@ def requests_of_namespace(site: Site) -> list[Request]:
     return [
         Request("POST", "/v1/queues", {"name": "another"}),
         Request("DELETE", f"/v1/queues/{site.tenant.queue()}"),
+        Request("GET", "/v1/workers"),
+        Request("POST", f"/v1/workers/{connected_session(site.tenant).pk}:drain"),
         *ALERT_REQUESTS,
         Request("POST", "/v1/operations", {"gid": 3, "name": secret, "requester": secret}),
         *(Request("GET", path) for path in ("/v1/operations", "/v1/operations/2")),

@@ -1,4 +1,4 @@
-"""The client's methods for queues and their fairness keys.
+"""The client's methods for queues, their fairness keys and their workers.
 
 `AsyncOrbitClient` reuses these methods, and its `call`, `_drive` and `_items` are asynchronous. So each method must
 return their result untouched.
@@ -15,9 +15,10 @@ from typing import Any
 from orbit_sdk.client.answers import CREATED, one, page
 from orbit_sdk.client.blocking_base import BlockingBase
 from orbit_sdk.client.queue_lookup import looks_up_queues
-from orbit_sdk.encoding.wire import Answer, Call, Request, get, post, query_of, without_none
+from orbit_sdk.encoding.wire import Answer, Call, Request, check_id, get, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.queues import Queue, QueueKey, QueueStats, StartRate
+from orbit_sdk.models.workers import ConnectedWorker
 from orbit_sdk.states import RetryPriority, TaskState
 
 
@@ -130,6 +131,26 @@ class QueueMethods(BlockingBase):
         """
         queue_id = self.credentials.queue_id(queue)
         return self.call(Call(Request("DELETE", f"/v1/queues/{queue_id}"), one(Queue, "queue", queue_id=queue_id)))
+
+    @looks_up_queues
+    def list_workers(
+        self,
+        *,
+        queue: str | None = None,
+        app_version: str | None = None,
+        page_size: int | None = None,
+        cursor: str | None = None,
+    ) -> Iterator[ConnectedWorker]:
+        """Iterate over the connected workers, oldest session first."""
+        queue_id = None if queue is None else self.credentials.queue_id(queue)
+        query = query_of(queue_id=queue_id, app_version=app_version)
+        return self._items(page("/v1/workers", ConnectedWorker, page_size, cursor, query))
+
+    def drain_worker(self, session_id: str, *, reason: str | None = None) -> ConnectedWorker:
+        """Make a worker finish its tasks and reconnect. It gets no new tasks until then. Safe to retry."""
+        path = f"/v1/workers/{check_id(session_id, place='session_id')}:drain"
+        verify = one(ConnectedWorker, "worker", session_id=session_id)
+        return self.call(post(path, without_none({"reason": reason}), verify))
 
     @looks_up_queues
     def queue_stats(self, queue: str, *, states: Iterable[TaskState | str] = ()) -> QueueStats:

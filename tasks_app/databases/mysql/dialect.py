@@ -57,7 +57,8 @@ class MySQLDialect(Dialect):
         return self.force_index(name)
 
     def union_all(self, selects: Sequence[str]) -> str:
-        return " UNION ALL ".join(f"({select})" for select in selects)
+        # A part that begins with a parenthesis is itself a union. It is spliced in, because MySQL 8.0 cannot nest them.
+        return " UNION ALL ".join(select if select.startswith("(") else f"({select})" for select in selects)
 
     def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
         """Locks and selects the first `count` of these rows that match and that no other transaction has locked."""

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
-from django.db.models import Case, Exists, OuterRef, Q, QuerySet, Subquery, When
+from django.db.models import Case, Exists, OuterRef, Q, QuerySet, When
 
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import (
@@ -170,13 +170,13 @@ def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
 
     The downloads make no progress until the node reconnects or an operator reassigns them.
     """
-    # COMPLETE sorts before every other status, so a node has incomplete downloads if their greatest status is not
-    # COMPLETE. Finding that status reads one index entry, whereas for EXISTS, MariaDB would read all the downloads.
-    statuses = LifecycleTask.objects.filter(storage_node=OuterRef("pk")).order_by("-status").values("status")
-    with_work = rows.alias(last_status=Subquery(statuses[:1])).filter(last_status__gt=DisplayStatus.COMPLETE)
     with reading() as tx:
         # `disconnected_at` is NULL if the server died without recording the end of the connection.
         not_recently_disconnected = Q(disconnected_at__isnull=True) | Q(
             disconnected_at__lt=tx.now_us - OFFLINE_SECONDS * US_PER_SECOND
         )
-        return with_connected(tx, with_work).filter(not_recently_disconnected, is_connected=False)
+        offline = with_connected(tx, rows).filter(not_recently_disconnected, is_connected=False)
+        offline_ids = list(offline.values_list("pk", flat=True))
+        # COMPLETE sorts before every other status. In a subquery, MariaDB and MySQL would read all the downloads.
+        incomplete = LifecycleTask.objects.filter(storage_node_id__in=offline_ids, status__gt=DisplayStatus.COMPLETE)
+        return offline.filter(pk__in=list(incomplete.values_list("storage_node_id", flat=True).distinct()))

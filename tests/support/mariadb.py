@@ -98,16 +98,15 @@ def start_private_mariadb(
     *,
     scratch: bool = False,
     options: tuple[str, ...] = (),
+    mysqld: Path | None = None,
 ) -> PrivateMariaDB:
     """Start a server nobody else uses, with a database `orbit` and a user who may do everything on it.
 
     Without `datadir` the data lies in a temporary directory and is removed by `stop()`; with it the data is kept, and
     used again if it is there. `scratch` lets the temporary directory lie in memory: for tests, never for measuring.
-    Raises MariaDBUnavailable.
+    With `mysqld`, the server is that program of MySQL instead. Raises MariaDBUnavailable.
     """
-    server, installer = find_program("mariadbd"), find_program("mariadb-install-db")
-    if server is None or installer is None:
-        raise MariaDBUnavailable("mariadbd is not installed (Debian: apt-get install mariadb-server-core)")
+    server, installer = _mariadb_programs() if mysqld is None else _mysql_programs(mysqld)
     # A short path: a Unix socket's name is at most 107 bytes.
     home = scratch_directory("mariadb") if scratch else Path(tempfile.mkdtemp(prefix="orbit-mariadb-"))
     owned = [home]
@@ -128,8 +127,7 @@ def start_private_mariadb(
             f"GRANT ALL PRIVILEGES ON *.* TO '{USER}'@'localhost' WITH GRANT OPTION;\n"
         )
         arguments = [
-            server,
-            "--no-defaults",  # no configuration file of the machine has a say
+            *server,
             f"--datadir={data}",
             f"--port={port}",
             f"--socket={socket_path}",
@@ -141,7 +139,6 @@ def start_private_mariadb(
             "--character-set-server=utf8mb4",
             "--innodb-flush-log-at-trx-commit=1",  # what production must have; the tests measure nothing else
             f"--innodb-buffer-pool-size={buffer_pool}",
-            "--innodb-log-file-size=256M",
             "--max-connections=400",
             "--max-allowed-packet=16M",
             "--performance-schema=OFF",
@@ -167,26 +164,35 @@ def start_private_mariadb(
     )
 
 
-def _install(installer: str, data: Path, log: Path, home: Path) -> None:
+def _mariadb_programs() -> tuple[list[str], list[str]]:
+    """The commands that run a server and that create its data. Neither reads the machine's configuration files."""
+    server, installer = find_program("mariadbd"), find_program("mariadb-install-db")
+    if server is None or installer is None:
+        raise MariaDBUnavailable("mariadbd is not installed (Debian: apt-get install mariadb-server-core)")
+    return (
+        [server, "--no-defaults", "--innodb-log-file-size=256M"],
+        [installer, "--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"],
+    )
+
+
+def _mysql_programs(mysqld: Path) -> tuple[list[str], list[str]]:
+    # The X Plugin listens on a fixed port. The binary log is on by default, and would fill the memory.
+    server = [str(mysqld), "--no-defaults", "--loose-mysqlx=OFF", "--binlog-expire-logs-seconds=60"]
+    return server, [str(mysqld), "--no-defaults", "--initialize-insecure"]
+
+
+def _install(installer: list[str], data: Path, log: Path, home: Path) -> None:
     data.mkdir(parents=True, exist_ok=True)
     with log.open("ab") as output:
         done = subprocess.run(
-            [
-                installer,
-                "--no-defaults",
-                f"--datadir={data}",
-                f"--tmpdir={home}",
-                "--auth-root-authentication-method=normal",
-                "--skip-test-db",
-                *_as_user(),
-            ],
+            [*installer, f"--datadir={data}", f"--tmpdir={home}", *_as_user()],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
             check=False,
         )
     if done.returncode != 0:
-        raise MariaDBUnavailable(f"mariadb-install-db ended with {done.returncode}: {_tail(log)}")
+        raise MariaDBUnavailable(f"{installer[0]} ended with {done.returncode}: {_tail(log)}")
 
 
 def _as_user() -> list[str]:
@@ -228,11 +234,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Keep a private MariaDB up until the standard input ends.")
     parser.add_argument("--datadir", help="where the data lies; kept afterwards (default: temporary)")
     parser.add_argument("--buffer-pool", default="256M")
+    parser.add_argument("--mysqld", type=Path, help="run this program of MySQL instead")
     options = parser.parse_args()
     try:
-        with start_private_mariadb(options.datadir, options.buffer_pool) as server:
+        with start_private_mariadb(options.datadir, options.buffer_pool, mysqld=options.mysqld) as server:
             print(server.url, flush=True)
-            print(f"MariaDB {server.version}, socket {server.socket}; ends with its input (Ctrl-D)", file=sys.stderr)
+            print(f"Version {server.version}, socket {server.socket}; ends with its input (Ctrl-D)", file=sys.stderr)
             with contextlib.suppress(KeyboardInterrupt):
                 sys.stdin.read()
     except MariaDBUnavailable as reason:

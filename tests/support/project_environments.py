@@ -22,6 +22,7 @@ REQUIREMENTS = ROOT / "requirements" / "projects"
 FOLDER = ROOT / "var" / "projects"
 SERVER_REQUIREMENTS = ROOT / "requirements" / "django"
 DJANGO_6_PYTHON, SDK_PYTHON, NEWEST_PYTHON = "3.12", "3.14", "3.15"
+OLDEST_MYSQL, NEWEST_MYSQL = "8.0.19", "9.6.0"
 _INSTALL = ("-m", "pip", "install", "--no-input", "--disable-pip-version-check", "--no-deps", "--no-compile")
 _IS_SUITABLE = "import ensurepip, sqlite3, ssl, sys; sys.exit(sys.version_info < ({}, {}))"
 
@@ -128,10 +129,24 @@ def base_python(version: str) -> Path:
         for candidate in (*_installed_pythons(), *prefix.glob("bin/python")):
             if subprocess.run([candidate, "-c", probe], capture_output=True, check=False).returncode == 0:
                 return candidate
-        if shutil.which("micromamba") is None:
-            raise EnvironmentUnavailable(f"The tests need Python {version}. Install it on PATH, or install micromamba.")
-        _run("micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge", f"python={version}")
+        _install_from_conda_forge(prefix, f"python={version}")
     return prefix / "bin" / "python"
+
+
+def mysql_program(version: str) -> Path:
+    """Return the server program of that version of MySQL, from conda-forge. Debian has only MariaDB."""
+    prefix = FOLDER / f"mysql-{version}"
+    program = prefix / "bin" / "mysqld"
+    with _locked(prefix):
+        if not program.exists():
+            _install_from_conda_forge(prefix, f"mysql-server={version}")
+    return program
+
+
+def _install_from_conda_forge(prefix: Path, package: str) -> None:
+    if shutil.which("micromamba") is None:
+        raise EnvironmentUnavailable(f"The tests need {package}, which they install with micromamba. Install that.")
+    _run("micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge", package)
 
 
 def _installed_pythons() -> Iterator[Path]:

@@ -46,9 +46,11 @@ def choose(options: argparse.Namespace, arguments: list[str]) -> list[Part]:
     elif options.ci:
         chosen = parts.CI
     elif options.all:
-        chosen = [*parts.WHOLE, *matrix]
+        chosen = [*parts.WHOLE, *parts.ON_MYSQL, *matrix]
     else:
         chosen = parts.QUICK
+    if options.mysql:
+        chosen = [replace(part, mysql=options.mysql) for part in chosen if part.server == (parts.MYSQL, "")]
     return [
         part if part in matrix else replace(part, django=options.django or "")
         for part in chosen
@@ -65,6 +67,7 @@ def argument_parser() -> argparse.ArgumentParser:
     parser.add_argument("--only", choices=parts.DJANGO_MATRIX, help="run only this group of the matrix")
     parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")
     parser.add_argument("--engine", choices=(parts.POSTGRESQL, parts.MYSQL, parts.SQLITE), help="use only this engine")
+    parser.add_argument("--mysql", metavar="VERSION", help="run MariaDB's tests on this version of MySQL instead")
     parser.add_argument("--django", choices=project_environments.django_versions(), help="use this version of Django")
     return parser
 

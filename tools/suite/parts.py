@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.support.project_environments import SDK_PYTHON
+from tests.support.project_environments import NEWEST_MYSQL, OLDEST_MYSQL, SDK_PYTHON
 from tools.steps import ROOT
 
 POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
@@ -16,6 +16,7 @@ class Part:
     processes: int = 0  # with 0, pytest's own process runs the tests
     paths: tuple[str, ...] = ()
     django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
+    mysql: str = ""  # a version of MySQL; if empty, the engine "mysql" is MariaDB
     has_sdk_python: bool = False
     has_wheels: bool = False  # runs outside the checkout, on what `tools.suite.wheels` installs
     has_projects: bool = False  # Its tests start programs in other environments.
@@ -23,7 +24,12 @@ class Part:
 
     @property
     def name(self) -> str:
-        return f"{self.title} ({self.engine})"
+        return f"{self.title} ({' '.join(self.server).strip()})"
+
+    @property
+    def server(self) -> tuple[str, str]:
+        """Parts with the same value share a database server."""
+        return self.engine, self.mysql
 
     @property
     def needs_browser(self) -> bool:
@@ -42,6 +48,15 @@ DOMAIN = (
 ON_POSTGRESQL = Part("features", POSTGRESQL, ORDINARY, 4)
 ON_SQLITE = Part("unit and domain tests", SQLITE, ORDINARY, 2)
 ON_MARIADB = Part("domain tests", MYSQL, ORDINARY, 2)
+ON_MYSQL = [replace(ON_MARIADB, mysql=version) for version in (OLDEST_MYSQL, NEWEST_MYSQL)]
+# A task's path, also through a real server, and the SQL that MySQL is most likely to treat differently from MariaDB.
+MYSQL_TESTS = (
+    *(f"tests/tasks_app/domain/tasks/{path}" for path in ("claims", "attempts", "test_sequences.py")),
+    "tests/tasks_app/api/test_sequence_submissions.py",
+    "tests/tasks_app/models",
+    "tests/workers_app/test_strict_guarantees.py",
+)
+MYSQL_CORE = replace(ON_MYSQL[0], title="core", processes=0, paths=MYSQL_TESTS).narrowed("not slow")
 # Playwright's event loop stays in its thread, so these tests need a process of their own.
 IN_A_BROWSER = Part("browser", POSTGRESQL, "browser", paths=("tests/browser",))
 
@@ -102,6 +117,7 @@ FROM_WHEELS = [
 ]
 CI = [
     *(part.narrowed("not beyond_ci") for part in (ON_POSTGRESQL, ON_MARIADB, ON_SQLITE, IN_A_BROWSER)),
+    MYSQL_CORE,
     *(part for part in FROM_WHEELS if "tests/test_readme.py" in part.paths),
 ]
 

@@ -66,12 +66,20 @@ def chromium() -> str | None:
     return shutil.which("chromium-headless-shell") or shutil.which("chromium")
 
 
-def start_engine(engine: str, stack: ExitStack) -> dict[str, str]:
+def start_engine(engine: str, mysql: str, stack: ExitStack) -> dict[str, str]:
     """Provides an engine until the stack is unwound and prints which. Returns the environment for its parts."""
     own = {name: value for name, value in os.environ.items() if name.startswith("ORBIT_TEST_")}
     own["ORBIT_TEST_ENGINE"] = engine
     if engine == "sqlite":
         print(f"engine: sqlite ✓ {sqlite3.sqlite_version}")
+    elif mysql:
+        try:
+            mysqld = project_environments.mysql_program(mysql)
+            server = stack.enter_context(start_private_mariadb(scratch=True, mysqld=mysqld))
+        except (project_environments.EnvironmentUnavailable, MariaDBUnavailable) as reason:
+            raise StepFailed(f"the private MySQL did not start: {reason}", next_command="make doctor") from reason
+        own["ORBIT_TEST_MYSQL_URL"] = server.url
+        print(f"engine: mysql ✓ {server.version} (private, port {server.port})")
     elif given := own.get(SERVER_VARIABLES[engine]):
         print(f"engine: {engine} ✓ {without_password(given)} (given)")
     elif engine == "postgresql":

@@ -24,7 +24,7 @@ STOP_SECONDS_MAX = 25
 def run(parts: Sequence[Part], arguments: Sequence[str]) -> list[Result]:
     """Run the parts, and then each failed file once more. Nothing runs again if pytest was given arguments."""
     with ExitStack() as stack:
-        environs = {engine: start_engine(engine, stack) for engine in dict.fromkeys(part.engine for part in parts)}
+        environs = {server: start_engine(*server, stack) for server in dict.fromkeys(part.server for part in parts)}
         results = dict(_run_side_by_side(parts, environs, arguments))
         for part, result in results.items():
             for file in [] if arguments else reruns.files_to_rerun(result):
@@ -33,7 +33,7 @@ def run(parts: Sequence[Part], arguments: Sequence[str]) -> list[Result]:
 
 
 def _run_side_by_side(
-    parts: Sequence[Part], environs: Mapping[str, Mapping[str, str]], arguments: Sequence[str]
+    parts: Sequence[Part], environs: Mapping[tuple[str, str], Mapping[str, str]], arguments: Sequence[str]
 ) -> Iterator[tuple[Part, Result]]:
     """Yield each part's result as it ends. Print pytest's output if a part fails, or if pytest was given arguments."""
     with ExitStack() as stack:
@@ -45,7 +45,7 @@ def _run_side_by_side(
         while waiting or running:
             if waiting and builds[waiting[0]].done() and can_start(waiting[0], [one.part for one in running]):
                 part = waiting.pop(0)
-                running.append(Pytest(part, builds[part].result(), environs[part.engine], arguments))
+                running.append(Pytest(part, builds[part].result(), environs[part.server], arguments))
                 stack.callback(running[-1].stop)
                 print(f" started  {part.name:<36}  log: {relative(running[-1].log)}")
             time.sleep(POLL_SECONDS)

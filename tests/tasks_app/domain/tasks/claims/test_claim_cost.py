@@ -158,6 +158,7 @@ def test_a_sweep_reads_only_what_is_due(tenant: Tenant, held: Any):
     f.backlog(template, BACKLOG)
     if connection.vendor == "mysql":  # as the server does by itself, soon after a tenth of a table has changed
         f.execute("ANALYZE TABLE orbit_task")
+        f.execute("SELECT 1 FROM orbit_task LIMIT 1")  # MySQL reads the table's definition again, which counts as rows.
     assert_not_more(work_of(sweeps.sweep_due), alone)
 
 

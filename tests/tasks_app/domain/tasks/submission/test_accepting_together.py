@@ -187,7 +187,7 @@ def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(tenant
 @pytest.mark.server_only("a row lock of somebody else is a server's")
 def test_a_key_that_somebody_holds_stops_its_item_and_none_before_it(tenant: Tenant):
     f.submit(tenant, key=KEYS[2])
-    ends_at = time.monotonic() + 2
+    ends_at = time.monotonic() + 4  # MySQL ends a lock wait up to a second late.
     with holding("orbit_idempotency_record", "idempotency_key = %s", [KEYS[2]]), transaction_deadline(ends_at):
         wanted = submissions(tenant, *KEYS[:4])
         results = batches.accept_all(tenant.principal, wanted, is_over=lambda: time.monotonic() >= ends_at)

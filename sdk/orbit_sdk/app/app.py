@@ -241,7 +241,7 @@ class App:
                 handle._restore = tasks_by_version[version]._restored_result
             is_flow = name == FLOW_HANDLER  # a chain, group or chord
             # If the App has only another version of the task, the handle is still returned, but converts no result.
-            if (tasks_by_version or is_flow) and sending.tenants.current_scope().can_see(tags):
+            if (tasks_by_version or is_flow) and sending.tenants().current_scope().can_see(tags):
                 return handle
         raise NotFound(code="NOT_FOUND", status=404, message=f"this app has no task with the id {result_id!r}")
 

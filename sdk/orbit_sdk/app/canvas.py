@@ -69,7 +69,7 @@ class Signature:
         """Return this call as JSON, for the payload of its flow. With `inherits_key`, it names no fairness key."""
         task = self.task
         # This submission is never sent. It only turns the options, some of which are functions, into values.
-        base, scope = SubmitTask(task.queue, task.name, None), sending.tenants.current_scope()
+        base, scope = SubmitTask(task.queue, task.name, None), sending.tenants().current_scope()
         builder = CallBuilder(base, self._options(inherits_key), task._parameters, scope)
         members = builder.template(self.args, self.kwargs).members()
         part = {
@@ -227,7 +227,7 @@ class Flow:
             {"key": key, "expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce, "tags": tags}
         )
         builder = CallBuilder(
-            with_start_time(base, delay, run_after), options, NO_PARAMETERS, sending.tenants.current_scope()
+            with_start_time(base, delay, run_after), options, NO_PARAMETERS, sending.tenants().current_scope()
         )
         template = builder.template((), {})  # A flow has no arguments for an option's function to read.
         call = Outgoing(*builder.key((), {}, payload, for_outbox=first.app.config.outbox), template, payload)

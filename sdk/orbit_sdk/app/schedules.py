@@ -60,7 +60,7 @@ def declared_tasks(app: App) -> list[DeclaredTask]:
 def _run_of(task: AppTask[Any, Any], stored: Mapping[str, Any]) -> SubmitTask:
     """Build the submission for the arguments and the tenant of a plan's stored task."""
     tags = stored.get("tags", ())
-    return task._request(task._builder(sending.tenants.scope_of_child(tags)), *task._arguments_in(stored["payload"]))
+    return task._request(task._builder(sending.tenants().scope_of_child(tags)), *task._arguments_in(stored["payload"]))
 
 
 def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:
@@ -68,7 +68,7 @@ def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | Non
     # In a Django project, the default time zone is the project's. Django is optional, so it is not imported here.
     timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
     with task_name_in_errors(task.name):
-        scope = sending.tenants.current_scope()
+        scope = sending.tenants().current_scope()
         name, plan = scope.name(name), None
         if schedule is not None:
             plan = plan_of(task, replace(schedule, name=name), task.names, timezone or "UTC", scope)

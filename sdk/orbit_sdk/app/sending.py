@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.lazy import project_part
 from orbit_sdk.models import workflow_calls
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
@@ -43,34 +44,17 @@ class OutboxWriter(Protocol):
     async def in_database_thread(self, function: Callable[[], T]) -> T: ...
 
 
-class Outbox(NamedTuple):
-    """What an App needs from a Django project's outbox."""
-
-    writer: OutboxWriter
-    find_policy: Callable[[], Policy | None]  # returns the namespace's policy (STRICT or AGED), if it is known
-
-
-_outbox: Outbox | None = None
-tenants = Tenants()
-
-
-def register_outbox(outbox: Outbox) -> None:
-    """Set the outbox for Apps with `outbox=True`. The Django app calls this, so this package need not import it."""
-    global _outbox
-    _outbox = outbox
-
-
-def register_tenants(of_project: Tenants) -> None:
-    """Give the tasks of every App the tenants of a Django project."""
-    global tenants
-    tenants = of_project
+def tenants() -> Tenants:
+    """Return the tenants of the Django project, which apply to the tasks of every App."""
+    kind: type[Tenants] = project_part("tenants") or Tenants
+    return kind()
 
 
 def send(app: App, call: Outgoing, definition: Definition) -> TaskHandle[Any]:
     """Submit the call, directly or through the outbox, and return its handle."""
     if app.config.outbox:
         check_before_sending(app, call.template)
-        return _registered_outbox().writer.write(app, call, definition)
+        return _outbox().write(app, call, definition)
     return TaskHandle(app, submit_call(app.client, call, definition, seconds=app.config.submit_seconds), call.key)
 
 
@@ -80,7 +64,7 @@ def send_many(app: App, calls: Sequence[Outgoing], definition: Definition) -> li
         # Checking the first is enough. The others differ only in their arguments and keys, which are checked already.
         for call in calls[:1]:
             check_before_sending(app, call.template)
-        return _registered_outbox().writer.write_many(app, calls, definition)
+        return _outbox().write_many(app, calls, definition)
     receipts = submit_calls(app.client, calls, definition, seconds=app.config.submit_seconds)
     return [TaskHandle(app, accepted, call.key) for call, accepted in zip(calls, receipts, strict=True)]
 
@@ -88,7 +72,7 @@ def send_many(app: App, calls: Sequence[Outgoing], definition: Definition) -> li
 def send_schedule_change(app: App, name: str, change: ScheduleChange) -> None:
     """Set or delete the schedule `name`, directly or through the outbox."""
     if app.config.outbox:
-        _registered_outbox().writer.write_schedule_change(name, change)
+        _outbox().write_schedule_change(name, change)
     else:
         change.send(app.client)
 
@@ -105,7 +89,9 @@ def check_before_sending(app: App, task: SubmitTask) -> None:
 def policy_of_app(app: App) -> Policy | None:
     """The policy (STRICT or AGED) of the App's namespace, or None if finding it out would need a request."""
     if app.config.outbox:
-        return _registered_outbox().find_policy()
+        _outbox()  # It raises ConfigError outside a Django project.
+        policy: Policy | None = project_part("policy")()
+        return policy
     is_testing_in_memory = in_memory.orbit is not None
     if not is_testing_in_memory and app._client is None and not app._has_own_credentials:
         # The App has no credentials yet, so `app.credentials` would use the Django project's. That could be the wrong
@@ -121,25 +107,26 @@ def policy_of_app(app: App) -> Policy | None:
 def find(app: App, result_id: str) -> Found:
     """Look up a task by the `id` of its handle. Raises NotFound."""
     if app.config.outbox:
-        return _registered_outbox().writer.find(app, result_id)
+        return _outbox().find(app, result_id)
     task = app.client.get_task(result_id)
     return Found(FoundHandle(app, task.task_id), task.handler, task.handler_version, task.tags)
 
 
 def project_client(app: App) -> OrbitClient | None:
     """The client of the Django project whose outbox the App uses, if there is one."""
-    return _outbox.writer.project_client() if app.config.outbox and _outbox is not None else None
+    return _outbox().project_client() if app.config.outbox and project_part("outbox") else None
 
 
 async def in_thread(app: App, function: Callable[[], T]) -> T:
     """Call `function` without blocking the event loop. With the outbox, it runs in Django's database thread."""
     with workflow_calls.from_coroutine():
         if app.config.outbox:
-            return await _registered_outbox().writer.in_database_thread(function)
+            return await _outbox().in_database_thread(function)
         return await asyncio.to_thread(function)
 
 
-def _registered_outbox() -> Outbox:
-    if _outbox is None:
+def _outbox() -> OutboxWriter:
+    writer: OutboxWriter | None = project_part("outbox")
+    if writer is None:
         raise ConfigError('Config(outbox=True) needs a Django project with "orbit_sdk.contrib.django" installed')
-    return _outbox
+    return writer

@@ -284,11 +284,11 @@ class AppTask(Schedulable, Generic[P, R]):
         if given:
             of_call = TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue"))
             options = of_call.without(["tags"]).over(options).without(cleared_by(given)).with_tags(of_call.tags)
-        return CallBuilder(base, options, self._parameters, scope or sending.tenants.current_scope())
+        return CallBuilder(base, options, self._parameters, scope or sending.tenants().current_scope())
 
     def _within_tenant(self, child: SubmitTask, parent_tags: Sequence[str]) -> SubmitTask:
         """Return the submission of this task as a child, with the keys and tags of its parent's tenant."""
-        return sending.tenants.scope_of_child(parent_tags).submission(child)
+        return sending.tenants().scope_of_child(parent_tags).submission(child)
 
     def _default_priority(self, queue: str) -> int | None:
         """The priority of a call that sets none: the task's, or else the queue's, or else the App's."""
@@ -363,7 +363,7 @@ class AppTask(Schedulable, Generic[P, R]):
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
 
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
-            async with sending.tenants.activated_in_coroutine(ctx):
+            async with sending.tenants().activated_in_coroutine(ctx):
                 with self._attempt(ctx, payload, middleware) as call:
                     return self._stored_result(await call())
 
@@ -432,7 +432,7 @@ class AppTask(Schedulable, Generic[P, R]):
 
 
 def _with_tenant(ctx: Context, payload: object = None) -> AbstractContextManager[None]:
-    return sending.tenants.activated(ctx.tags, ctx)
+    return sending.tenants().activated(ctx.tags, ctx)
 
 
 def _legacy_forms(key: str, task: SubmitTask) -> list[SubmitTask]:

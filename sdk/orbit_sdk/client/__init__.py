@@ -1,5 +1,12 @@
 """The HTTP clients."""
 
-from orbit_sdk.client.blocking import UNSET, OrbitClient, Unset
+from typing import TYPE_CHECKING
+
+from orbit_sdk.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from orbit_sdk.client.blocking import UNSET, OrbitClient, Unset
+else:
+    __getattr__ = lazy_exports(__name__, ["blocking"])
 
 __all__ = ["UNSET", "OrbitClient", "Unset"]

@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from typing import Self, TypeVar
 
-from orbit_sdk.client import event_sockets, feed_starts
+from orbit_sdk.client import feed_starts
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.discovered import Nodes
@@ -121,4 +121,6 @@ class BlockingBase(BaseClient[Transport]):
                 time.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> Generator[str | bytes, None, None]:
+        from orbit_sdk.client import event_sockets  # Few programs subscribe, and websockets is slow to import.
+
         return event_sockets.frames(self._socket_credentials(), subscription, self.timeout)

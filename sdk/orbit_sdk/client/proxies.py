@@ -6,7 +6,6 @@ from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
 import httpx2
-from websockets.exceptions import InvalidProxy
 
 from orbit_sdk.errors import ConfigError
 
@@ -33,6 +32,8 @@ def proxy_for(url: str) -> str | None:
 @contextmanager
 def proxy_errors(url: str) -> Iterator[None]:
     """Raise ConfigError if websockets cannot use the proxy."""
+    from websockets.exceptions import InvalidProxy  # A program that makes only HTTP requests need not load it.
+
     try:
         yield
     except (ImportError, InvalidProxy) as error:  # ImportError means a SOCKS proxy without python-socks.

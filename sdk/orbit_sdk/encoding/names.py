@@ -73,3 +73,10 @@ def string_or_function(check: Callable[[Any, str], str], value: Any, name: str) 
     if inspect.iscoroutinefunction(value):
         raise ConfigError(f"{name} cannot be an async function")
     return value if callable(value) else check(value, name)
+
+
+def checked_database(value: object, name: str) -> bool | str:
+    """Return the value of an `atomic` option, which `name` describes in the error. Raises ConfigError."""
+    if not isinstance(value, bool | str) or value == "":
+        raise ConfigError(f"{name} must be True, False or the alias of a database, not {value!r}")
+    return value

@@ -15,7 +15,7 @@ from typing import Any, Protocol, Self, TypedDict
 from zoneinfo import ZoneInfo
 
 from orbit_sdk import limits
-from orbit_sdk.encoding.names import checked_duration, checked_name, string_or_function
+from orbit_sdk.encoding.names import checked_database, checked_duration, checked_name, string_or_function
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.wire import check_key
@@ -32,7 +32,6 @@ from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature  # leaves out the context parameter
 from orbit_sdk.tasks.tags import Tags, TagSources, checked_sources, tags_of
-from orbit_sdk.worker.handling.atomic import checked_database
 from orbit_sdk.worker.workflows.reconciling import AFTER_MS_MAX
 
 Duration = float | timedelta

@@ -3,13 +3,14 @@
 from contextlib import suppress
 from typing import Any
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models import Model
 
 from orbit_sdk.contrib.django.server.secret_settings import hide_secret_settings
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.internals.django import admin_sites, check_django
+from orbit_sdk.lazy import PROJECT_PARTS
 
 
 class OrbitConfig(AppConfig):
@@ -33,18 +34,13 @@ class OrbitConfig(AppConfig):
 
     def import_models(self) -> None:
         super().import_models()
-        # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
-        from orbit_sdk.app.sending import Outbox, register_outbox, register_tenants
-        from orbit_sdk.contrib.django.atomic.records import ProjectRecords
-        from orbit_sdk.contrib.django.defining.tenant_activation import AppTenants
-        from orbit_sdk.contrib.django.destinations import main_policy
-        from orbit_sdk.contrib.django.outbox.app_handles import OutboxHandle
         from orbit_sdk.contrib.django.server import models  # noqa: F401 (registers the model)
-        from orbit_sdk.worker.handling.atomic import register_records
 
-        register_outbox(Outbox(OutboxHandle, main_policy))  # for App tasks with `outbox=True`
-        register_tenants(AppTenants())
-        register_records(ProjectRecords())  # the completion records of atomic tasks
+        # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
+        PROJECT_PARTS["outbox"] = f"{self.name}.outbox.app_handles:OutboxHandle"
+        PROJECT_PARTS["policy"] = f"{self.name}.destinations:main_policy"
+        PROJECT_PARTS["tenants"] = f"{self.name}.defining.tenant_activation:AppTenants"
+        PROJECT_PARTS["records"] = f"{self.name}.atomic.records:ProjectRecords"
 
     def ready(self) -> None:
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
@@ -59,7 +55,7 @@ class OrbitConfig(AppConfig):
         # When `migrate` waits for a lock on Orbit's tables, this reports what blocks it. It also keeps that wait from
         # blocking other queries.
         report_waits(self)
-        if self.apps.is_installed("django.contrib.admin"):
+        if apps.is_installed("django.contrib.admin"):
             add_to_own_admin_site(self.get_model("OutboxEntry"))
 
 

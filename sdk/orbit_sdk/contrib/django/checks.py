@@ -1,8 +1,8 @@
 """Registers Orbit's system checks for `manage.py check`.
 
 `apps.py` imports this module. The tasks library is imported inside functions, because a project that only uses the
-outbox has none. A project can have both Django tasks (`project.tasks`) and the tasks of an SDK `App` (`project.apps`),
-so several checks cover both kinds.
+outbox has none. So is the worker, which a web process does not need. A project can have both Django tasks
+(`project.tasks`) and the tasks of an SDK `App` (`project.apps`), so several checks cover both kinds.
 
 The functions with `@register` are the checks that Django runs. The first, `check_tasks`, calls the private ones for
 each backend. A mistake is reported only once, so a check may skip an error, and name the check that reports it, such as
@@ -24,9 +24,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 from django.urls import get_script_prefix, is_valid_path
 
-from orbit_sdk.app.schedules import plan_of
-from orbit_sdk.app.sending import policy_of_app
-from orbit_sdk.app.settled import signature_warnings
 from orbit_sdk.contrib.django.charset_checks import check_character_sets
 from orbit_sdk.contrib.django.defining.options import options_of, setting_errors, unused_patterns
 from orbit_sdk.contrib.django.defining.payloads import known_task
@@ -245,6 +242,8 @@ def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessa
 
     Without this check, the mistake would show only after an operator has reconciled a task.
     """
+    from orbit_sdk.app.settled import signature_warnings
+
     warnings = []
     for path, task in project.tasks.items():
         on_settled = options_of(task, project.backend).on_settled
@@ -283,6 +282,8 @@ def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report each `Schedule` that cannot be converted to the API's form (a plan), by trying to convert it."""
+    from orbit_sdk.app.schedules import plan_of
+
     builders: list[tuple[str, Callable[[], object]]] = []  # each schedule's name, and the call that converts it
     for path, task in project.tasks.items():
         for schedule in options_of(task, project.backend).named_schedules:
@@ -302,6 +303,8 @@ def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report tasks that Orbit would refuse. These are warnings, because a call can set other options."""
+    from orbit_sdk.app.sending import policy_of_app
+
     for path, task in project.tasks.items():
         try:
             # The check ignores the payload, so it is None.

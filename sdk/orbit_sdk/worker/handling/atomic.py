@@ -21,8 +21,10 @@ from typing import Protocol
 
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
+from orbit_sdk.encoding.names import checked_database
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.lazy import project_part
 from orbit_sdk.worker.handling.atomic_children import ChildrenDelayed
 from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
 from orbit_sdk.worker.workflows.caller import Caller
@@ -77,26 +79,11 @@ class CompletionRecords(Protocol):
         """Call `function` in a thread in which an async task may make queries."""
 
 
-_records: CompletionRecords | None = None
-
-
-def register_records(records: CompletionRecords) -> None:
-    """Set the implementation of the records. The Django app calls this, so that this package need not import it."""
-    global _records
-    _records = records
-
-
 def require_records() -> CompletionRecords:
-    if _records is None:
+    kind: Callable[[], CompletionRecords] | None = project_part("records")
+    if kind is None:
         raise ConfigError('atomic needs a Django project with "orbit_sdk.contrib.django" installed')
-    return _records
-
-
-def checked_database(value: object, name: str) -> bool | str:
-    """Return the value of an `atomic` option, which `name` describes in the error. Raises ConfigError."""
-    if not isinstance(value, bool | str) or value == "":
-        raise ConfigError(f"{name} must be True, False or the alias of a database, not {value!r}")
-    return value
+    return kind()
 
 
 def run_atomic_task(

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
@@ -19,8 +19,10 @@ from orbit_sdk.contrib.django.defining import tenants
 from orbit_sdk.contrib.django.destinations import main_backend
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.tasks.calls import Scope, Tenants
-from orbit_sdk.tasks.execution import Middleware, load_middleware
-from orbit_sdk.worker.handling.context import Context
+
+if TYPE_CHECKING:
+    from orbit_sdk.tasks.execution import Middleware
+    from orbit_sdk.worker.handling.context import Context
 
 Activation = Callable[[], AbstractContextManager[None]]
 
@@ -97,12 +99,12 @@ class AppTenants(Tenants):
     def scope_of_child(self, parent_tags: Iterable[str]) -> Scope:
         return tenants.scope_of_child(_main_settings(), parent_tags)
 
-    def activated(self, tags: Iterable[str], attempt: Context | None = None) -> AbstractContextManager[None]:
+    def activated(self, tags: Iterable[str], attempt: "Context | None" = None) -> AbstractContextManager[None]:
         tenant = tenants.tenant_in(tags)
         return nullcontext() if tenant is None else activated(_main_settings(), tenant, attempt)
 
     @asynccontextmanager
-    async def activated_in_coroutine(self, attempt: Context) -> AsyncIterator[None]:
+    async def activated_in_coroutine(self, attempt: "Context") -> AsyncIterator[None]:
         """The middleware is written for a thread, and may make queries. The coroutine gets the variables it sets."""
         if tenants.tenant_in(attempt.tags) is None:
             yield
@@ -129,6 +131,8 @@ def _main_settings() -> Mapping[str, Any]:
 
 def _enter(settings: Mapping[str, Any], tenant: str, attempt: object) -> ExitStack:
     """Enter the middleware that activates the tenant, if there is one. Closing the result exits it."""
+    from orbit_sdk.tasks.execution import load_middleware  # It loads much of the worker, unlike the rest of enqueue().
+
     items = settings.get("MIDDLEWARE", ())
     middleware = load_middleware(items, "MIDDLEWARE")
     known_position = _positions.get(repr(items))
@@ -146,7 +150,7 @@ def _enter(settings: Mapping[str, Any], tenant: str, attempt: object) -> ExitSta
 
 
 def _enter_if_activating(
-    settings: Mapping[str, Any], middleware: Middleware, context: _TenantContext
+    settings: Mapping[str, Any], middleware: "Middleware", context: _TenantContext
 ) -> ExitStack | None:
     try:
         with ExitStack() as entered:

@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.config import Config, QueueConfig
@@ -35,7 +35,9 @@ from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.worker import Worker
+
+if TYPE_CHECKING:
+    from orbit_sdk.worker.worker import Worker
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -283,13 +285,15 @@ class App:
         prefetch: int | None = None,
         normal_reserved_slots: int | None = None,
         name: str | None = None,
-    ) -> Worker:
+    ) -> "Worker":
         """Return a worker for the app's tasks. It consumes all of the app's queues unless you name some.
 
         `prefetch` is the number of attempts the worker holds at once (default: `concurrency`, plus a small reserve
         while tasks are short). `normal_reserved_slots` (default: from the configuration) of its slots are kept for
         tasks with priority 0 or lower. Raises ConfigError.
         """
+        from orbit_sdk.worker.worker import Worker  # A program that only submits tasks need not load it.
+
         if not self.tasks:
             raise ConfigError("this app has no tasks: use @app.task(…)")
         if normal_reserved_slots is None:

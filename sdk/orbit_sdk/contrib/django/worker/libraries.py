@@ -2,14 +2,16 @@
 
 import threading
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from django.apps import apps
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.worker import ExtensibleWorker
+
+if TYPE_CHECKING:
+    from orbit_sdk.worker.worker import ExtensibleWorker
 
 
 class TaskLibrary(Protocol):
@@ -37,7 +39,7 @@ class TaskLibrary(Protocol):
 
     def register(self, handlers: Handlers) -> None: ...
 
-    def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
+    def serving(self, worker: "ExtensibleWorker", client: OrbitClient) -> AbstractContextManager[None]:
         """Return a context for the run of each worker."""
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:

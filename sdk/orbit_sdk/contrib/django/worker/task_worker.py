@@ -27,10 +27,10 @@ from orbit_sdk.models import tasks as rows
 from orbit_sdk.tasks.execution import load_middleware
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.worker import Worker
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
+    from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _failed_imports: set[str] = set()  # the handlers whose failed import has been logged
@@ -126,11 +126,13 @@ def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None
         register_task(handlers, task, alias)
 
 
-def task_worker(alias: str = "default", **options: Any) -> Worker:
+def task_worker(alias: str = "default", **options: Any) -> "Worker":
     """Return a worker for the Django tasks and queues of a backend, with the options of `Worker`.
 
     It does not send the outbox. Raises ConfigError.
     """
+    from orbit_sdk.worker.worker import Worker  # The system checks import this module, and need no worker.
+
     backend = orbit_backend(alias)
     queues = backend.queues or {task.queue_name for task in discover(alias).values()}
     options.setdefault("late_results", backend.options.get("LATE_RESULTS", True))

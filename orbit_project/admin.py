@@ -53,6 +53,8 @@ class GlobalAdmin(admin.ModelAdmin):
         if picker is not None:
             granted = getattr(obj, self.permissions_field).all() if obj else Permission.objects.none()
             picker.queryset = picker.queryset.filter(_effective_permissions() | Q(pk__in=granted))
+            # Django's label begins with the app's name, which leaves no room for the permission's own.
+            picker.label_from_instance = lambda permission: f"{permission.content_type.name} | {permission.name}"
         return form
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:

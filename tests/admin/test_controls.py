@@ -132,6 +132,7 @@ class TestPermissionPicker:
         accounts = {f"{verb}_{model}" for verb in ("add", "change", "delete", "view") for model in ("user", "group")}
         wanted = {*VIEWS, *ACTIONS, *accounts}
         assert self.offered(client, "/admin/auth/group/add/", "permissions") == wanted
+        assert ">queue | Can add queues<" in text(client.get("/admin/auth/group/add/"))
         assert self.offered(client, f"/admin/auth/user/{client.user.pk}/change/", "user_permissions") == wanted
 
     def test_it_keeps_what_was_granted_before(self, client_of):

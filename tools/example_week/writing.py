@@ -23,7 +23,7 @@ from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.tenants import applications, queue_keys, queues
 from tasks_app.domain.tenants.credentials import issue_credential, operator_of
-from tasks_app.errors import FailedPrecondition
+from tasks_app.errors import FailedPrecondition, QueueFull
 from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import ActorKind, FiringStatus, Handler, Node, NodeState, Operation, Queue, ResourceKey, Task
 from tasks_app.states import Action
@@ -230,9 +230,7 @@ _OUTCOMES: Final = (
     FiringStatus.ACCEPTED, FiringStatus.MISSED, FiringStatus.ACCEPTED, FiringStatus.SKIPPED, FiringStatus.ACCEPTED,
     FiringStatus.REFUSED,
 )  # fmt: skip
-_REFUSAL: Final = json.dumps(
-    {"code": "QUEUE_FULL", "message": "the queue has reached its limit of unfinished tasks"}, separators=(",", ":")
-)
+_REFUSAL: Final = json.dumps({"code": QueueFull.code, "message": QueueFull.default_message}, separators=(",", ":"))
 
 
 def _write_firings(tx: Tx, plan_id: str, place: Place, ends_at: int) -> None:

@@ -1,15 +1,10 @@
 """Validates the `retry` of a task or a step."""
 
-from datetime import timedelta
-
 from orbit_sdk import limits
 from orbit_sdk.encoding.names import checked_integer
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import RetryPolicy
 from orbit_sdk.states import RetryMode
-
-BACKOFF_MS_MAX = timedelta(days=1) // timedelta(milliseconds=1)
-MULTIPLIER_MAX = 10
 
 
 def checked_retry(value: object, name: str) -> RetryPolicy:
@@ -21,9 +16,9 @@ def checked_retry(value: object, name: str) -> RetryPolicy:
         raise ConfigError(f"{name} must be {rule}, not {value!r}")
     ranges = {
         "max_attempts": (1, limits.RETRY_ATTEMPTS_MAX if value.mode != RetryMode.NEVER else 1),
-        "initial_backoff_ms": (0, BACKOFF_MS_MAX),
-        "max_backoff_ms": (value.initial_backoff_ms or 0, BACKOFF_MS_MAX),
-        "multiplier": (1, MULTIPLIER_MAX),
+        "initial_backoff_ms": (0, limits.RETRY_BACKOFF_MS_MAX),
+        "max_backoff_ms": (value.initial_backoff_ms or 0, limits.RETRY_BACKOFF_MS_MAX),
+        "multiplier": (limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX),
     }
     for member, (lowest, highest) in ranges.items():
         if getattr(value, member) is not None:

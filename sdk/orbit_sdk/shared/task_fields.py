@@ -37,6 +37,7 @@ Delay = Annotated[int, between(0, limits.HORIZON_MS_MAX)]
 QueueChoice = Annotated[Name, doc("The queue's name or ID. An alternative to `queue_id`.")]
 QueueId = Annotated[str, form(ID_PATTERN, f"{ID_RULE}; to give a name, use queue")]
 _Backoff = Annotated[int, between(0, limits.RETRY_BACKOFF_MS_MAX)]
+_PARENT: Final = ("parent_task_id", "parent_fencing_token")
 # The first member of each pair is refused together with the second.
 _EXCLUSIVE: Final = (
     ("delay_ms", "available_at"),
@@ -209,7 +210,7 @@ class TaskRequest(StoredOptions):
         if self.sequence_on_failure is not None and self.sequence_key is None:
             yield Fault("sequence_on_failure", "must be given together with sequence_key")
         if (self.parent_task_id is None) != (self.parent_fencing_token is None):
-            missing = "parent_task_id" if self.parent_task_id is None else "parent_fencing_token"
-            yield Fault(missing, "parent_task_id and parent_fencing_token must be sent together")
+            missing, given = _PARENT if self.parent_task_id is None else reversed(_PARENT)
+            yield Fault(missing, f"must be given together with {given}")
         if self.undo and self.parent_task_id is None:
             yield Fault("undo", "must be given together with parent_task_id")

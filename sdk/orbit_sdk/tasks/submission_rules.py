@@ -5,24 +5,26 @@ namespace's scheduling policy, or None if that is unknown. The policy AGED lets 
 negative priorities. STRICT always prefers the higher priority.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import cache
+from typing import Any
+
+from msgspec import inspect
 
 from orbit_sdk import limits
-from orbit_sdk.encoding.names import checked_integer, checked_name, is_id
+from orbit_sdk.encoding.names import checked_name, is_id
 from orbit_sdk.errors import ConfigError, InvalidRequest
-from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.states import Policy, RetryMode
-from orbit_sdk.tasks.options import HORIZON, KEY_MEMBERS, TIMEOUT_MAX, TIMEOUT_MIN
+from orbit_sdk.shared.declarations import Message, unwrapped, value_faults
+from orbit_sdk.shared.task_fields import Retry, TaskRequest
+from orbit_sdk.states import Policy
+from orbit_sdk.tasks.options import HORIZON
 
 _MILLISECOND = timedelta(milliseconds=1)
-_RANGES = {
-    "priority": (limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
-    "delay_ms": (0, limits.HORIZON_MS_MAX),
-    "expires_in_ms": (1, limits.HORIZON_MS_MAX),
-    "attempt_timeout_ms": (TIMEOUT_MIN // _MILLISECOND, TIMEOUT_MAX // _MILLISECOND),
-}
+# These members have another form in `SubmitTask`, and are checked when it is encoded.
+_CHECKED_LATER = {"payload": None, "available_at": None, "debounce": None, "tags": ()}
+_KINDS: Mapping[type, tuple[type, str]] = {inspect.IntType: (int, "an integer"), inspect.StrType: (str, "a string")}
 
 
 def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] = lambda: None) -> None:
@@ -30,24 +32,20 @@ def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] 
 
     The remaining checks, including those of the payload, happen later, when the task is encoded.
     """
-    for name in ("queue", "handler", "handler_version", "payload_version"):
+    for name in ("queue", "handler", "handler_version", "payload_version"):  # They must not be None.
         checked_name(getattr(task, name), name)
-    for name in KEY_MEMBERS:
-        if (key := getattr(task, name)) is not None:
-            checked_name(key, name)
-    for name, (lowest, highest) in _RANGES.items():
-        if (number := getattr(task, name)) is not None:
-            checked_integer(number, name, lowest, highest)
+    retry: object = task.retry
+    if not isinstance(retry, RetryPolicy | None):
+        raise ConfigError(f"retry must be a RetryPolicy, such as RetryPolicy.safe(3), not {retry!r}")
+    _check(TaskRequest, {**vars(task), **_CHECKED_LATER, "retry": None})
+    if retry is not None:
+        _check(Retry, retry.as_json(), "retry.")
     if (task.priority or 0) < limits.AGED_PRIORITY_MIN and find_policy() is Policy.AGED:
         raise ConfigError(
             f"priority must be from {limits.AGED_PRIORITY_MIN} to {limits.AGED_PRIORITY_MAX} in an AGED namespace, "
             f"not {task.priority}. Negative priorities, such as Priority.LOW, need a STRICT namespace"
         )
-    if task.retry is not None:
-        _check_retry(task.retry)
     _check_times(task)
-    if (task.parent_task_id is None) != (task.parent_fencing_token is None):
-        raise ConfigError("parent_task_id and parent_fencing_token must be set together")
     if task.parent_task_id is not None and not is_id(task.parent_task_id):
         raise ConfigError(f"parent_task_id must be the id of a task, not {task.parent_task_id!r}")
 
@@ -61,18 +59,24 @@ def check_request(task: SubmitTask, find_policy: Callable[[], Policy | None]) ->
         raise InvalidRequest(f"task.{field}", reason) from None
 
 
-def _check_retry(retry: RetryPolicy) -> None:
-    if retry.mode not in tuple(RetryMode):
-        raise ConfigError(f"retry.mode must be NEVER, SAFE or ON_REQUEST, not {retry.mode!r}")
-    # This call is made only for the ConfigError that it raises for an invalid policy.
-    checked_retry(retry, "retry")
-    if retry.mode == RetryMode.NEVER and (unused := retry.as_json().keys() - {"mode", "max_attempts"}):
-        raise ConfigError(f"retry.{min(unused)} needs a policy with retries: use RetryPolicy.safe()")
-    initial_ms, longest_ms = limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT, retry.max_backoff_ms
-    if retry.initial_backoff_ms is None and longest_ms is not None and longest_ms < initial_ms:
-        raise ConfigError(
-            f"retry.max_backoff_ms must be at least initial_backoff_ms ({initial_ms} by default), not {longest_ms}"
-        )
+def _check(declaration: type[Message], members: Mapping[str, Any], prefix: str = "") -> None:
+    """Raise ConfigError for the first member that breaks its declaration."""
+    for name, kind, wanted in _scalar_members(declaration):
+        value = members.get(name)
+        if value is not None and (not isinstance(value, kind) or isinstance(value, bool)):
+            raise ConfigError(f"{prefix}{name} must be {wanted}, not {value!r}")
+    for fault in value_faults(declaration(**members)):
+        given = members.get(fault.field)
+        raise ConfigError(f"{prefix}{fault.field} {fault.reason}" + ("" if given is None else f" (got {given!r})"))
+
+
+@cache
+def _scalar_members(declaration: type[Message]) -> list[tuple[str, type, str]]:
+    """Return the name of each integer or string member, with its type and the words for that."""
+    info = inspect.type_info(declaration)
+    assert isinstance(info, inspect.StructType)
+    kinds = ((field.name, _KINDS.get(type(unwrapped(field.type)[0]))) for field in info.fields)
+    return [(name, *kind) for name, kind in kinds if kind is not None]
 
 
 def _check_times(task: SubmitTask) -> None:

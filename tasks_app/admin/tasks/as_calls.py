@@ -10,6 +10,7 @@ from typing import Any
 from tasks_app.models import Task
 from tasks_app.rules.retries import mode_of
 from tasks_app.shared.tags import decode_tags
+from tasks_app.shared.task_fields import stored_options
 from tasks_app.states import RetryMode
 
 
@@ -57,16 +58,9 @@ def _members(task: Task) -> dict[str, Any]:
         "payload_version": task.payload_version,
         "priority": task.priority,
     }
-    if task.attempt_timeout_ms is not None:
-        members["attempt_timeout_ms"] = task.attempt_timeout_ms
+    members |= {name: value for name, value in stored_options(task).items() if value is not None}
     if task.resource is not None:
         members["resource_key"] = task.resource.resource_key
-    if task.fairness_key is not None:
-        members["fairness_key"] = task.fairness_key
-    if task.unique_key is not None:
-        members["unique_key"] = task.unique_key
-    if task.sequence_key is not None:
-        members["sequence_key"] = task.sequence_key
     if task.sequence_continues:
         members["sequence_on_failure"] = "continue"
     if task.tags:

@@ -17,7 +17,6 @@ from tasks_app.api.description.schema_components.common import (
     Filter,
     Reason,
     Timestamp,
-    choices,
     instant_of,
 )
 from tasks_app.api.endpoints import Endpoint
@@ -35,6 +34,7 @@ from tasks_app.shared.declarations import (
     Message,
     Name,
     Omittable,
+    choice,
     count,
     doc,
 )
@@ -60,7 +60,7 @@ class Selection(Message, kw_only=True):
 
 
 class CancelSelection(Selection, kw_only=True):
-    states: Annotated[tuple[str, ...], count(1, len(_STATES)), choices(_STATES)] = ()
+    states: Annotated[tuple[Annotated[str, choice(_STATES)], ...], count(1, len(_STATES))] = ()
     priority: Omittable[Priority] = None
     resource_key: Omittable[Filter] = None
     created_from: Omittable[Timestamp] = None

@@ -14,7 +14,6 @@ from tasks_app.api.description.openapi import IDEMPOTENCY_KEY, Returns, operatio
 from tasks_app.api.description.schema_components.common import (
     PolicyPriority,
     Reason,
-    choices,
 )
 from tasks_app.api.responses.documents import batch_document
 from tasks_app.api.views.references import accepts_reference
@@ -29,6 +28,7 @@ from tasks_app.shared.declarations import (
     Omittable,
     Revision,
     between,
+    choice,
     count,
     doc,
 )
@@ -50,7 +50,7 @@ class ReplaySelection(Message):
     limit: Annotated[int, between(limits.REPLAY_LIMIT_MIN, limits.REPLAY_LIMIT_MAX)]
     queue: Omittable[QueueChoice] = None
     queue_id: Omittable[Id] = None
-    states: Annotated[tuple[str, ...], count(1, len(_STATES)), choices(_STATES)] = (TaskState.FAILED.value,)
+    states: Annotated[tuple[Annotated[str, choice(_STATES)], ...], count(1, len(_STATES))] = (TaskState.FAILED.value,)
     handler: Omittable[str] = None
     tag: Omittable[Name] = None
     priority: Omittable[PolicyPriority] = None

@@ -13,14 +13,13 @@ from tasks_app.api.description.schema_components.common import (
     Reason,
 )
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.responses.documents import Document
+from tasks_app.api.responses.documents import unknown_task_document
 from tasks_app.domain.tasks.controls import bulk_actions
 from tasks_app.domain.tasks.unknown import bulk_reconciliation, incidents
 from tasks_app.domain.tasks.unknown.incidents import UnknownTask
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants import queues
 from tasks_app.errors import OrbitError
-from tasks_app.instants import format_rfc3339
 from tasks_app.shared.declarations import (
     Fault,
     Id,
@@ -74,7 +73,7 @@ class UnknownTasks(Endpoint):
 
         # A cursor is signed for these values, so it is valid only with the same filters.
         binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, tag]
-        return self.respond_with_page(binding, read, _document)
+        return self.respond_with_page(binding, read, unknown_task_document)
 
 
 class SeenTask(Message):
@@ -122,18 +121,3 @@ class TasksReconcile(Endpoint):
         ]
         remaining = list(revisions)[len(results) :]
         return self.respond({"resolved": resolved, "skipped": skipped, "remaining": remaining})
-
-
-def _document(task: UnknownTask) -> Document:
-    return {
-        "task_id": task.task_id,
-        "revision": str(task.revision),
-        "queue_id": task.queue_id,
-        "handler": task.handler,
-        "incident_id": task.incident_id,
-        "cause": task.cause.value,
-        "worker_name": task.worker_name,
-        "since": format_rfc3339(task.since),
-        "has_open_step": task.has_open_step,
-        "needs_operator": task.needs_person,
-    }

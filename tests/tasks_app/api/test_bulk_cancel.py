@@ -179,7 +179,7 @@ def test_a_scoped_credential_cancels_nothing_outside_its_queues(tenant: Tenant):
         ({}, "all"),
         ({"all": False, "children": True}, "all"),
         ({"states": []}, "states"),
-        ({"states": ["FAILED"]}, "states"),
+        ({"states": ["FAILED"]}, "states[0]"),
         ({"handler": ""}, "handler"),
         ({"handler": None}, "handler"),
         ({"resource_key": "a\0"}, "resource_key"),

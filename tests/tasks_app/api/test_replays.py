@@ -131,7 +131,8 @@ def test_a_selection_is_narrowed_by_states_handler_and_limit(caller: Caller, ten
     ("members", "field"),
     [
         *(({"limit": limit}, "limit") for limit in (0, 501, None)),
-        *(({"states": states}, "states") for states in ([], ["SUCCEEDED"], ["failed"], "FAILED")),
+        *(({"states": states}, "states") for states in ([], "FAILED")),
+        *(({"states": [state]}, "states[0]") for state in ("SUCCEEDED", "failed")),
         ({"states": [1]}, "states[0]"),
         ({"priority": 10}, "priority"),
         ({"queue_id": "x"}, "queue_id"),

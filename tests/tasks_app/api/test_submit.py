@@ -1,6 +1,7 @@
 """POST /v1/tasks, through Django's whole stack on a real database."""
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -77,10 +78,10 @@ def test_every_member_that_was_given_is_shown(caller: Caller):
 @pytest.mark.parametrize("payload", TEXTS, ids=["numbers", "strings", "null", "blanks", "5000 digits"])
 def test_a_payload_comes_back_digit_for_digit(payload: str, caller: Caller):
     answer = submit_text(caller, payload).expect(201)
-    shown = f'"payload":{payload},'.encode()
-    assert shown in answer.body
-    assert shown in caller.get(answer.headers["Location"]).body
-    assert shown in submit_text(caller, payload).expect(200).body
+    shown = re.compile(re.escape(f'"payload":{payload}'.encode()) + b"[,}]")
+    assert shown.search(answer.body)
+    assert shown.search(caller.get(answer.headers["Location"]).body)
+    assert shown.search(submit_text(caller, payload).expect(200).body)
 
 
 @pytest.mark.smoke

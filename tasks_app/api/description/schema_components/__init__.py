@@ -1,21 +1,21 @@
 """JSON Schemas of the API's objects (2020-12, the dialect of OpenAPI 3.1).
 
-The schemas of responses only describe them: `responses/documents.py` builds them, and tests compare the two. The schema
-of a request is also used at run time, when `Endpoint.fields` checks a body for missing and unknown members.
+Those of objects are derived from `responses/shapes.py`, and `@operation` adds that of its body. The modules here
+describe the rest: stored JSON and the results of requests. Tests compare them with the responses.
 """
 
 from typing import Final
 
 from tasks_app.api.description.schema_components import common, controls, plans, queues, tasks, workers
-from tasks_app.wire.json_schema import Schema
+from tasks_app.api.responses.shapes import SHAPES
+from tasks_app.wire.json_schema import Schema, declared
 
-# In the order of the published document: tasks first, shared schemas last.
 COMPONENTS: Final[dict[str, Schema]] = {
+    **declared(*SHAPES),
     **tasks.SCHEMAS,
     **controls.SCHEMAS,
     **queues.SCHEMAS,
     **plans.SCHEMAS,
-    **queues.STATISTICS,
     **workers.SCHEMAS,
     **common.SCHEMAS,
 }

@@ -52,12 +52,6 @@ def instant_of(timestamp: str | None) -> int | None:
     return None if timestamp is None else parse_rfc3339(timestamp)
 
 
-def choices(allowed: list[str]) -> Meta:
-    """The rule for an array of these words."""
-    fault = Fault("", f"must contain only {', '.join(allowed)}", {"allowed": allowed})
-    return rule(lambda words: None if set(words) <= set(allowed) else fault, items=one_of(allowed))
-
-
 # The types of members that several requests have.
 Timestamp = Annotated[str, rule(_timestamp_fault, format="date-time")]
 Reason = Annotated[str, length(1, limits.REASON_LENGTH_MAX)]

@@ -1,6 +1,6 @@
 """Schemas for canceling, running, signaling and reconciling tasks.
 
-The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
+The first argument of `response_object` lists the *optional* members.
 `ref(name)` refers to a schema by its name in this package.
 
 A "Request" acts on one task, a "Selection" on many, and a "Result" answers a selection. A request's `revision` is the
@@ -14,7 +14,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from tasks_app.api.description.schema_components.common import COUNT, REASON
-from tasks_app.domain.tasks.unknown.incidents import Cause
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.shared.outbox.tree_cancels import SCOPES
 from tasks_app.wire.json_schema import (
@@ -86,19 +85,6 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "minItems": 1,
             "maxItems": CANCELS_MAX,
         },
-    ),
-    # An *incident* is a group of UNKNOWN tasks with one `cause`, such as the loss of a worker.
-    "UnknownTask": response_object(
-        task_id=ref("Id"),
-        revision=ref("Revision"),
-        queue_id=ref("Id"),
-        handler=STRING,
-        incident_id=ref("Id"),
-        cause=one_of([cause.value for cause in Cause]),
-        worker_name=nullable(STRING),
-        since=ref("Instant"),
-        has_open_step=BOOLEAN,
-        needs_operator=described(BOOLEAN, "False while Orbit is still finding out the outcome itself."),
     ),
     "ReconcileResult": response_object(
         resolved=array_of(ref("Id")),

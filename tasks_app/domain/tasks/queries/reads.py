@@ -4,7 +4,7 @@ A task is looked up by ID and namespace together, so another tenant's ID costs t
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from tasks_app.databases.dialect import placeholders
@@ -76,18 +76,22 @@ class TaskView:
         )
 
 
-# In the order of the fields of `TaskView`.
+# A field of `TaskView` is read from the task's column of the same name, unless it is listed here.
+_EXPRESSIONS: Final = {
+    "handler": "h.handler",
+    "handler_version": "h.handler_version",
+    "resource_key": "k.resource_key",
+    "payload": "{payload}",
+    "result": "{result}",
+    "retry": "t.retry_mode",
+    "recovered_at": "(SELECT i.recovered_at FROM orbit_database_identity i WHERE i.identity_id = 1)",
+}
+_FIELDS: Final = [field.name for field in fields(TaskView)]
+_RETRY, _TAGS = _FIELDS.index("retry"), _FIELDS.index("tags")
 _COLUMNS: Final = (
-    "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
-    " t.available_at, t.deadline_at, t.attempt_timeout_ms, k.resource_key, t.plan_id, t.parent_task_id, t.created_at,"
-    " t.updated_at, t.retry_mode, t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms,"
-    " t.multiplier, t.fairness_key, t.unique_key, t.is_sensitive, t.tags, t.sequence_key, t.sequence_continues,"
-    " t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
-    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at, t.restored_at,"
-    " (SELECT i.recovered_at FROM orbit_database_identity i WHERE i.identity_id = 1)"
+    ", ".join(_EXPRESSIONS.get(name, f"t.{name}") for name in _FIELDS)
+    + ", t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier"
 )
-_RETRY_COLUMNS: Final = slice(16, 22)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
-_TAGS_COLUMN: Final = _COLUMNS.split(", ").index("t.tags")
 _ALL_COLUMNS: Final = _COLUMNS.format(payload="t.payload", result="t.result")
 _JOINS: Final = (
     " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
@@ -97,10 +101,9 @@ _JOINS: Final = (
 
 def _view_of_row(row: Sequence[Any]) -> TaskView:
     """Returns the task in a row of `_COLUMNS`."""
-    values = list(row)
-    values[_TAGS_COLUMN] = decode_tags(row[_TAGS_COLUMN])
-    mode, on_request, *numbers = row[_RETRY_COLUMNS]
-    values[_RETRY_COLUMNS] = [RetryPolicy(mode_of(mode, on_request), *numbers)]
+    values, (on_request, *numbers) = list(row[: len(_FIELDS)]), row[len(_FIELDS) :]
+    values[_TAGS] = decode_tags(values[_TAGS])
+    values[_RETRY] = RetryPolicy(mode_of(values[_RETRY], on_request), *numbers)
     return TaskView(*values)
 
 

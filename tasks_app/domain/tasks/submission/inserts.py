@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tasks_app import ids
-from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, TASK_INSERT_COLUMNS, EventRow
+from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
@@ -36,20 +36,10 @@ from tasks_app.observability import tallies
 from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.shared.tags import encode_tags
+from tasks_app.shared.task_fields import stored_options
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
 
 _Row = Sequence[Any]
-_TASK_COLUMNS = (
-    *TASK_INSERT_COLUMNS,
-    "is_sensitive",
-    "retry_on_request",
-    "tags",
-    "sequence_key",
-    "sequence_continues",
-    "is_debounced",
-    "follows_id",
-    "restored_at",
-)
 
 
 class _Rows(NamedTuple):
@@ -57,7 +47,7 @@ class _Rows(NamedTuple):
 
     key: str  # the idempotency key
     record: _Row  # the idempotency record, without its id
-    task: Mapping[str, Any]  # by column
+    task: Mapping[str, Any]  # by column, in the same order for every task
     event: EventRow
     audit_entry: _Row
 
@@ -162,10 +152,10 @@ def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
     by_key = sorted(rows, key=attrgetter("key"))
     # The ids rise in the same order, because rows that arrive out of order leave the primary key's pages half empty.
     records = [(ids.new_id(tx.now_us), *row.record) for row in by_key]
-    tasks = [[row.task[name] for name in _TASK_COLUMNS] for row in rows]
+    tasks = [list(row.task.values()) for row in rows]
     return [
         insert_statement("orbit_idempotency_record", duplicates.INSERT_COLUMNS, records),
-        insert_statement("orbit_task", _TASK_COLUMNS, tasks),
+        insert_statement("orbit_task", tuple(rows[0].task), tasks),
     ]
 
 
@@ -296,17 +286,14 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
         "deadline_at": task.deadline_at,
         "created_at": tx.now_us,
         "updated_at": tx.now_us,
-        "attempt_timeout_ms": task.attempt_timeout_ms,
+        **stored_options(task),
         "traceparent": submission.traceparent,
         "replayed_from": submission.replayed_from,
         "origin": _origin(tx, snapshot, new),
         "plan_id": task.plan_id,
         "parent_task_id": task.parent_task_id,
-        "fairness_key": task.fairness_key,
-        "unique_key": task.unique_key,
         "is_debounced": True if submission.request.debounce is not None else None,
         "follows_id": snapshot.debounce_groups.follows.get(task.task_id),
-        "sequence_key": task.sequence_key,
         "sequence_continues": task.sequence_continues,
         "tags": encode_tags(task.tags),
         "is_sensitive": True if task.is_sensitive else None,

@@ -35,7 +35,8 @@ def subject_of(found: str) -> str:
 def _changed_defaults(before: set[str], now: set[str]) -> Iterator[str]:
     defaults = dict(fact.split(":=", 1) for fact in sorted(now) if ":=" in fact)
     for option, value in (fact.split(":=", 1) for fact in sorted(before - now) if ":=" in fact):
-        if option in defaults or option in now:
+        # A member whose default was null may have none. If it has become required, that is a break of its own.
+        if option in defaults or (option in now and value != "null"):
             yield f"the default of {option} changed from {value} to {defaults.get(option, 'no value')}"
 
 

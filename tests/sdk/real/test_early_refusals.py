@@ -94,7 +94,7 @@ def test_an_invalid_option_is_refused_and_reported(app, option, value):
     django_task = task(**{option.replace("queue", "queue_name"): value})(work)
 
     for send in (django_task.enqueue, lambda: django_task.enqueue_many([((), {})])):
-        with pytest.raises(InvalidTaskError, match=f"work: {option}"):
+        with pytest.raises(InvalidTaskError, match=rf"work: (calls\[0\]: )?{option}"):
             send()
     with pytest.raises(ConfigError, match=f"other: {option}"):
         app.task(name="other")(work).apply_async(**{option: value})
@@ -122,7 +122,7 @@ def test_submit_refuses_exactly_what_a_server_refuses(orbit, queue, settings):
         {"expires_in_ms": 5000, "available_at": TOMORROW},
         {"expires_in_ms": 5000, "delay_ms": 5000},
         {"expires_in_ms": 5000, "debounce": Debounce("k", 5)},
-        {"parent_task_id": "a" * 32},
+        {"parent_fencing_token": None, "parent_task_id": "a" * 32},
         {"parent_task_id": "a", "parent_fencing_token": "1"},
     ]
     refused = set()

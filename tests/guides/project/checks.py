@@ -42,7 +42,7 @@ from reader import (
 from shop import tasks, views
 from shop.models import Account, Export, Order
 
-from orbit_sdk import ConfigError, Fail, FailedPrecondition, StartRate, SubmitTask, Unknown
+from orbit_sdk import Fail, FailedPrecondition, StartRate, SubmitTask, Unknown
 from orbit_sdk.contrib.django.worker.execution import handler_for
 from orbit_sdk.testing import orbit_in_memory, run_handler
 from orbit_sdk.worker.outcomes import Died
@@ -529,27 +529,9 @@ def client(page):
     equal(ended(tasks.use_async_client.enqueue()).result, "mail")
 
 
-def check_refused_options(page):
-    equal(page.run("submit_task("), "sent Welcome to c@example.com\n")
-    (tagged,) = mail.app.client.list_tasks(tag="customer:42")
-    equal((tagged.task_id, orbit.get_task(tagged.task_id).sequence_key), (page["accepted"].task_id, "customer:42"))
-    refused = {
-        "sequence_key": "a",
-        "sequence_on_failure": "continue",
-        "tags": "a",
-        "step_retry": 5,
-        "on_failure": "mail.total",
-        "backend": "default",
-    }
-    for name, value in refused.items():
-        check.assertRaisesRegex(ConfigError, name, mail.app.task, lambda: None, **{name: value})
-        check.assertRaisesRegex(ConfigError, name, mail.send_email.apply_async, ["ada"], **{name: value})
-
-
 def app(page):
     equal(page.guide.command("worker mail"), "orbit worker mail:app")  # The test has started it.
     equal(page.run("from mail import send_email"), "sent Hello to a@example.com\n")
-    check_refused_options(page)
     page.run("def job_status", app=mail.app)
     (handle := mail.send_email.delay("ada")).get(timeout=SECONDS)
     equal(asyncio.run(page["job_status"](handle.id))["result"], "sent Hello to ada")

@@ -4,16 +4,26 @@ A worker first *claims* an alert, so that no other worker sends it too. It then 
 """
 
 from dataclasses import asdict
-from typing import Final
+from typing import Annotated, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.description.openapi import Returns, operation
+from tasks_app.api.description.schema_components.common import (
+    Empty,
+    Timestamp,
+    instant_of,
+)
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.domain.alerts import relaying
 from tasks_app.domain.alerts.channels import CLAIM_SECONDS
 from tasks_app.domain.alerts.problems import Kind
+from tasks_app.shared.declarations import (
+    Message,
+    Omittable,
+    choice,
+)
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import STRING, array_of, described, ref, response_object
 
@@ -25,6 +35,11 @@ _ALERT: Final = response_object(
 )
 
 
+class AlertClaim(Message):
+    kind: Annotated[str, choice(relaying.KINDS)] = Kind.INCIDENTS.value
+    latest_at: Omittable[Timestamp] = None  # for REFUSALS only: the latest refusal in the worker's outbox
+
+
 class AlertsClaim(Endpoint):
     @operation(
         "claim_alerts",
@@ -33,14 +48,12 @@ class AlertsClaim(Endpoint):
         further_actions=[Action.WORKERS_CONSUME],  # A credential that only reads must not be able to silence alerts.
         summary="Claim the next alert",
         description=f"Send the alert and confirm it. Otherwise it can be claimed again after {CLAIM_SECONDS} seconds.",
-        optional_body="AlertClaim",
+        optional_body=AlertClaim,
         responses={200: Returns(response_object(items=array_of(_ALERT)), "One alert, or none.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        kind = fields.required_string("kind") if "kind" in fields else Kind.INCIDENTS
-        # `latest_at` is for the kind REFUSALS only: the time of the latest refusal in the worker's outbox.
-        claimed = relaying.claim(self.principal, kind, fields.instant("latest_at"))
+        body = self.body(AlertClaim)
+        claimed = relaying.claim(self.principal, body.kind, instant_of(body.latest_at))
         if claimed is None:
             return self.respond({"items": []})
         alert_id, summary = claimed
@@ -55,10 +68,10 @@ class AlertConfirm(Endpoint):
         further_actions=[Action.WORKERS_CONSUME],
         summary="Confirm that an alert was sent",
         description="You can safely repeat this request. It has no effect if the alert has been claimed again.",
-        optional_body="Empty",
+        optional_body=Empty,
         responses={200: Returns(response_object(alert_id=ref("Id")), "The claim has ended.")},
     )
     def post(self, request: Request, alert_id: str) -> HttpResponse:
-        self.fields()  # Rejects a body with any member, as this operation takes none.
+        self.body(Empty)
         relaying.confirm(self.principal, alert_id)
         return self.respond({"alert_id": alert_id})

@@ -7,7 +7,7 @@ These requests list a worker's queues and handlers, as does `hello`, the message
 have the same `HELLO_…` limits.
 """
 
-from typing import Final
+from typing import Annotated, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
@@ -17,16 +17,40 @@ from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.domain.tasks.controls import postponed
 from tasks_app.domain.tasks.queries import due_work, ready_handlers
-from tasks_app.errors import InvalidArgument, require_range
+from tasks_app.shared.declarations import (
+    Id,
+    Message,
+    Name,
+    count,
+)
+from tasks_app.shared.task_fields import Delay
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import Fields, read_identity, read_object
 from tasks_app.wire.json_schema import STRING, array_of, integer, one_of, page, ref, response_object
-from tasks_app.wire.printable import printable_fault
 
 _DUE: Final = response_object(due=one_of([kind.value for kind in due_work.Due]))
 _QUEUE_HANDLERS: Final = response_object(
     queue_id=ref("Id"), handlers=array_of(response_object(handler=STRING, handler_version=STRING))
 )
+_QueueIds = Annotated[list[Id], count(0, limits.HELLO_QUEUES_MAX)]
+
+
+class HandlerVersion(Message):
+    handler: Name
+    handler_version: Name
+
+
+class DueWorkRequest(Message):
+    worker_name: Name
+    queue_ids: _QueueIds
+    handlers: Annotated[list[HandlerVersion], count(0, limits.HELLO_HANDLERS_MAX)]
+    resource_keys: bool = True  # whether the worker takes tasks with a resource key
+
+
+class AdvanceRequest(Message):
+    queue_ids: _QueueIds
+    handler: Name
+    delay_ms: Delay = 0  # until the first task is due
+    interval_ms: Delay = 0  # between two tasks
 
 
 class TasksDue(Endpoint):
@@ -36,20 +60,14 @@ class TasksDue(Endpoint):
         action=Action.WORKERS_CONSUME,
         summary="Find out whether any work is left for a worker",
         description="Future tasks, paused tasks and those that other workers run do not count. It changes nothing.",
-        body="DueWorkRequest",
+        body=DueWorkRequest,
         responses={200: Returns(_DUE, "The first kind of work that is left.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
-        elements = fields.required_elements("handlers", at_most=limits.HELLO_HANDLERS_MAX)
-        handlers = [read_object(element, required=("handler", "handler_version")) for element in elements]
+        body = self.body(DueWorkRequest)
+        handlers = [(one.handler, one.handler_version) for one in body.handlers]
         due = due_work.find(
-            self.principal,
-            _name(fields, "worker_name"),
-            [read_identity(element) for element in queues],
-            [(_name(handler, "handler"), _name(handler, "handler_version")) for handler in handlers],
-            resource_keys=fields.boolean("resource_keys") is not False,  # True if omitted
+            self.principal, body.worker_name, body.queue_ids, handlers, resource_keys=body.resource_keys
         )
         return self.respond({"due": due.value})
 
@@ -61,27 +79,15 @@ class TasksAdvance(Endpoint):
         action=Action.WORKERS_CONSUME,
         summary="Shorten the waits of tasks that workers have postponed",
         description="It fills the next 15 seconds with up to 500 tasks, and never extends a wait. You can repeat it.",
-        body="AdvanceRequest",
+        body=AdvanceRequest,
         responses={200: Returns(response_object(advanced=integer(0)), "The number of shortened waits.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields()
-        queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
-        # The first task becomes due after `delay_ms`, and one more after each `interval_ms`.
-        times = {name: fields.integer(name) or 0 for name in ("delay_ms", "interval_ms")}
-        for name, value in times.items():
-            require_range(name, value, 0, limits.HORIZON_MS_MAX)
-        queue_ids = [read_identity(element) for element in queues]
-        advanced = postponed.advance(self.principal, queue_ids, _name(fields, "handler"), **times)
+        body = self.body(AdvanceRequest)
+        advanced = postponed.advance(
+            self.principal, body.queue_ids, body.handler, delay_ms=body.delay_ms, interval_ms=body.interval_ms
+        )
         return self.respond({"advanced": advanced})
-
-
-def _name(fields: Fields, member: str) -> str:
-    """Returns a required member of the body. Raises InvalidArgument unless it is a printable name."""
-    name = fields.required_string(member)
-    if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
-        raise InvalidArgument.field(fields.path(member), reason)
-    return name
 
 
 class ReadyHandlers(Endpoint):

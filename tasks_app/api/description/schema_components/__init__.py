@@ -6,7 +6,7 @@ describe the rest: stored JSON and the results of requests. Tests compare them w
 
 from typing import Final
 
-from tasks_app.api.description.schema_components import common, controls, plans, queues, tasks, workers
+from tasks_app.api.description.schema_components import common, controls, plans, queues, tasks
 from tasks_app.api.responses.shapes import SHAPES
 from tasks_app.wire.json_schema import Schema, declared
 
@@ -16,6 +16,5 @@ COMPONENTS: Final[dict[str, Schema]] = {
     **controls.SCHEMAS,
     **queues.SCHEMAS,
     **plans.SCHEMAS,
-    **workers.SCHEMAS,
     **common.SCHEMAS,
 }

@@ -15,6 +15,7 @@ from typing import Final
 
 from tasks_app.api.description.schema_components.common import COUNT, REASON
 from tasks_app.shared.outbox.commands import CANCELS_MAX
+from tasks_app.shared.outbox.pruning import KEYS_MAX
 from tasks_app.shared.outbox.tree_cancels import SCOPES
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -86,6 +87,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             "maxItems": CANCELS_MAX,
         },
     ),
+    "OutboxKeys": request_object(["keys"], keys={**array_of(STRING), "maxItems": KEYS_MAX}),
     "ReconcileResult": response_object(
         resolved=array_of(ref("Id")),
         skipped=array_of(response_object(task_id=ref("Id"), code=STRING, message=STRING)),

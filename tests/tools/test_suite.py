@@ -48,7 +48,7 @@ def test_postgresql_is_the_main_engine(folder, markers, engines):
 
 
 def test_the_full_suite_has_the_old_releases_and_the_django_matrix():
-    assert choose(*argument_parser().parse_known_args(["--all"])) == [*parts.WHOLE, *MATRIX]
+    assert choose(*argument_parser().parse_known_args(["--all"])) == [*parts.WHOLE, *parts.ON_MYSQL, *MATRIX]
 
 
 def test_fault_runs_wait_for_the_other_parts():
@@ -186,3 +186,10 @@ def test_a_search_for_rare_races_is_never_rerun(test):
 
 def test_the_cpu_time_of_a_file_includes_its_processes(run_file):
     assert run_file("test_busy.py", USES_CPU_IN_A_CHILD).cpu_seconds["test_busy.py"] > 0.25
+
+
+def test_a_version_of_mysql_takes_the_place_of_mariadb():
+    chosen = choose(*argument_parser().parse_known_args(["--mysql", "8.4.2", "tests/workers_app"]))
+
+    assert {part.server for part in chosen} == {("mysql", "8.4.2")}
+    assert ("mysql", "8.0.19") in {part.server for part in parts.CI}

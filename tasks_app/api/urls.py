@@ -75,6 +75,8 @@ urlpatterns = [
     path("v1/failures:confirm", ending_views.FailuresConfirm.as_view()),
     path("v1/recovery", recovery_views.Recovery.as_view()),
     path("v1/outbox:cancel", outbox_views.OutboxCancel.as_view()),
+    path("v1/outbox:deliver", outbox_views.OutboxDeliver.as_view()),
+    path("v1/outbox:shared-tasks", outbox_views.OutboxSharedTasks.as_view()),
     path("v1/outbox:release", outbox_views.OutboxRelease.as_view()),
     path("v1/alerts:claim", alert_views.AlertsClaim.as_view()),
     path("v1/alerts/<segment:alert_id>:confirm", alert_views.AlertConfirm.as_view()),

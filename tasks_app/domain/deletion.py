@@ -6,7 +6,7 @@ Both deletions lock the namespace first. So does every change that sets which qu
 can begin to use a queue while it is being deleted.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from django.db.models import F
 
@@ -23,14 +23,23 @@ from tasks_app.models import Plan, PlanVersion, Queue, Task
 from tasks_app.states import Action
 
 
-def delete_plan(principal: Principal, plan_id: str, *, actor: Actor, reason: str | None = None) -> None:
+def delete_plan(
+    principal: Principal,
+    plan_id: str,
+    *,
+    actor: Actor,
+    reason: str | None = None,
+    first: Callable[[Tx], None] = lambda tx: None,
+) -> None:
     """Stops a plan permanently and frees its name. Tasks that it has submitted are not affected. Idempotent.
 
-    Raises NotFound, PermissionDenied, and FailedPrecondition if a running worker would create the plan again.
+    Raises NotFound, PermissionDenied, and FailedPrecondition if a running worker would create the plan again. `first`
+    runs in the transaction before any lock, and prevents the deletion if it raises.
     """
 
     def run(tx: Tx) -> None:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        first(tx)
         plans.lock_namespace(caller.namespace_id)
         plan, _ = plans.find(caller, plan_id)
         if plan.deleted_at is not None:

@@ -2,7 +2,7 @@
 
 from tasks_app.models.alerts import AlertChannel
 from tasks_app.models.bulk import BulkOperation, BulkVerb, StandingCancel
-from tasks_app.models.bursts import Burst
+from tasks_app.models.bursts import Burst, SchedulePosition
 from tasks_app.models.counts import CountPart
 from tasks_app.models.endings import Ending, FailureWatch
 from tasks_app.models.erasures import Erasure

@@ -1,4 +1,4 @@
-"""The model of debounce groups (docs/internals/decisions/debounce.md).
+"""The models of debounce groups (docs/internals/decisions/debounce.md), and of the order of changes of schedules.
 
 A debounce group is the calls with one debounce key, of which only the last runs. The database calls it a burst.
 """
@@ -14,6 +14,9 @@ class Burst(models.Model):
     burst_id = IdField(primary_key=True, db_comment="first 32 hex digits of the SHA-256 of queue, handler and key")
     task_id = IdField(db_comment="the newest task; the burst is over once that task has started or ended")
     began_at = InstantField(db_comment="when the first task of the burst was accepted")
+    outbox_id = IdField(null=True, db_comment="the outbox of the latest call that came from one")
+    outbox_position = models.BigIntegerField(null=True, db_comment="the position of that call in its outbox")
+    written_at = InstantField(null=True, db_comment="when that call was written, by its project's clock")
 
     class Meta:
         db_table = "orbit_burst"
@@ -21,3 +24,23 @@ class Burst(models.Model):
 
     def __str__(self) -> str:
         return self.burst_id
+
+
+class SchedulePosition(models.Model):
+    """The latest change of one schedule from one outbox. It outlasts the plan, so that a deletion stays in force."""
+
+    schedule_id = IdField(primary_key=True, db_comment="a hash of the namespace, the outbox and the schedule")
+    outbox_id = IdField(db_comment="the outbox of the change")
+    outbox_position = models.BigIntegerField(db_comment="the position of the change in its outbox")
+    written_at = InstantField(db_comment="when the change was written, by its project's clock")
+    updated_at = InstantField(db_comment="when a change last arrived")
+
+    class Meta:
+        db_table = "orbit_schedule_position"
+        default_permissions = ()
+        constraints = [
+            models.CheckConstraint(name="schedule_position_not_negative", condition=models.Q(outbox_position__gte=0))
+        ]
+
+    def __str__(self) -> str:
+        return self.schedule_id

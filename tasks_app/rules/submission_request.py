@@ -29,7 +29,7 @@ from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.shared import call_digests
 from tasks_app.shared.declarations import Message, between, child_path, count, form, value_faults
 from tasks_app.shared.decoding import text_of
-from tasks_app.shared.outbox.bursts import remaining_wait_ms
+from tasks_app.shared.outbox.rows import remaining_wait_ms
 from tasks_app.shared.task_fields import CONTINUE as CONTINUE
 from tasks_app.shared.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
 from tasks_app.states import Policy

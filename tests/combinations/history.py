@@ -40,7 +40,6 @@ class Call:
     state: str = "PENDING"
     error_code: str = ""
     task_id: str = ""
-    is_superseded: bool = False
     refusals: int = 0
     was_canceled_while_refused: bool = False
     was_canceled_unsent: bool = False  # Its task is only a record of that, and has no place in a sequence.
@@ -67,7 +66,7 @@ class Call:
 
     @property
     def can_be_resent(self):
-        return self.state == "REFUSED" and not self.error_code.startswith("CANCEL")
+        return self.state == "REFUSED" and not self.was_canceled_unsent
 
 
 @dataclass(eq=False)
@@ -236,14 +235,13 @@ class History:
 
     def _read_outbox(self):
         changes = []
-        rows = _select(("key", "state", "error_code", "task_id", "superseded_by"), OutboxEntry)
-        for key, state, error_code, task_id, superseded_by in rows:
+        rows = _select(("key", "state", "error_code", "task_id", "canceled_at"), OutboxEntry)
+        for key, state, error_code, task_id, canceled_at in rows:
             call = self.calls[reference_of(key)]
             was_refused = call.can_be_resent
             call.state, call.error_code, call.task_id = state, error_code, task_id
-            call.was_canceled_unsent |= error_code == "CANCELING"
-            call.was_canceled_while_refused |= was_refused and error_code.startswith("CANCEL")
-            call.is_superseded = superseded_by is not None
+            call.was_canceled_unsent = canceled_at is not None
+            call.was_canceled_while_refused |= was_refused and call.was_canceled_unsent
             if call.can_be_resent and not was_refused:
                 call.refusals += 1
                 changes.append(f"{call.name} REFUSED ({error_code})")

@@ -248,7 +248,7 @@ def each_failure_has_one_call(world):
     for result_id, call in history.calls.items():
         if call.handler in watched:
             optional[result_id, "REFUSED"] = call.refusals
-            if call.state == "REFUSED" and call.error_code == "CANCELED" and not call.is_superseded:
+            if call.state == "REFUSED" and call.was_canceled_unsent:
                 is_erased = call.result.task.sensitive
                 (optional if is_erased else expected)[result_id, "CANCELED"] += 1
     followers = [call for call in history.calls.values() if call.result.task.func is project.failed]

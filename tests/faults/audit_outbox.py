@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from tests.faults.auditor import Database, Report
 
-OVERTAKEN = "REFUSED", "CANCELED"  # the state and error code of an entry that a newer one replaced before it was sent
 AFTER_CANCEL = "cancels followed by a unique call"
 LOSSES_MAX = 3  # the default of ORBIT_MAX_LOSSES
 
@@ -57,9 +56,7 @@ def audit_outbox(database: Database, project: Database, history: list[dict[str, 
     for request, state, task_id, error_code in entries:
         label = json.loads(request)["payload"]["args"][0]
         its = tasks.get(label, [])
-        if (state, error_code) == OVERTAKEN and enqueues[label].burst and not its:
-            report.counts["enqueues overtaken in the outbox"] += 1
-        elif task_id in (task.task_id for task in tasks.get(enqueues[label].cancels or "", [])):
+        if task_id in (task.task_id for task in tasks.get(enqueues[label].cancels or "", [])):
             report.faults.append(f"enqueue {label} joined the task that was canceled before it")
         elif state != "SENT" or [task.task_id for task in its] != [task_id]:
             report.faults.append(f"enqueue {label} is {state} {error_code} in the outbox, with {len(its)} tasks")

@@ -38,7 +38,6 @@ CASES_MIN = {
     "enqueues that were rolled back": 500,
     "enqueues whose web process was killed": 50,
     "committed enqueues whose COMMIT was not answered": 15,
-    "enqueues overtaken in the outbox": 200,
     AFTER_CANCEL: 100,
     "retries on request": 100,
     "unique tasks": 500,

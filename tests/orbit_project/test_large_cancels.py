@@ -332,15 +332,14 @@ def test_a_single_cancel_and_a_signal_pass_large_cancels(project, is_in_server, 
 
 
 @pytest.mark.parametrize("is_in_server", [False, True])
-@pytest.mark.parametrize("option", ["debounce", "unique_key", "sequence_key"])
+@pytest.mark.parametrize("option", ["debounce", "unique_key"])
 def test_calls_that_wait_for_a_large_cancel_do_not_fill_the_batches(project, is_in_server, option):
     if is_in_server:
         project.use_relay_in_server()
     f.submit_many(project.tenant, 1050, **TAGGED)
-    project.enqueue("head", sequence_key="s", **TAGGED)
     project.store_cancel_all()
     for number in range(40):
-        values = {"debounce": Debounce(f"d{number}", 60), "unique_key": f"u{number}", "sequence_key": "s"}
+        values = {"debounce": Debounce(f"d{number}", 60), "unique_key": f"u{number}"}
         project.enqueue(f"waits{number}", **{option: values[option]})
     project.enqueue("unrelated")
 

@@ -62,14 +62,14 @@ def test_the_errors_of_earlier_attempts_are_cleared_together(send: SendBatch) ->
     assert set(OutboxEntry.objects.values_list("state", "error_code", "error_message")) == {("SENT", "", "")}
 
 
-def test_an_entry_that_was_canceled_during_the_request_stays_canceled(send: SendBatch) -> None:
+def test_an_entry_that_was_canceled_during_the_request_stays_pending_as_a_tombstone(send: SendBatch) -> None:
     write("a", "canceled", "b")
     canceled = OutboxEntry.objects.filter(key="canceled")
 
-    with outbox_statements(before_update=lambda: canceled.update(state="REFUSED", error_code="CANCELING")):
+    with outbox_statements(before_update=lambda: canceled.update(canceled_at=timezone.now())):
         send()
 
-    assert outcomes() == {"a": ("SENT", ""), "canceled": ("REFUSED", "CANCELING"), "b": ("SENT", "")}
+    assert outcomes() == {"a": ("SENT", ""), "canceled": ("PENDING", ""), "b": ("SENT", "")}
 
 
 def test_a_crash_before_the_update_creates_no_second_task(send: SendBatch) -> None:

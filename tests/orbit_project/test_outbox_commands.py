@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any
 from unittest.mock import Mock
 
@@ -15,20 +14,19 @@ from django.utils import timezone
 
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import relay as node_relay
-from orbit_sdk import AlreadyExists, ApiError, FailedPrecondition, InvalidRequest, PermissionDenied, SubmitTask
+from orbit_sdk import AlreadyExists, ApiError, FailedPrecondition, InvalidRequest, SubmitTask
 from orbit_sdk.contrib.django import relay
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled
+from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tasks_app import errors
-from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, Namespace, Task
 from tests.support.sdk.backend import fresh_tasks, settings_of
-from tests.support.sdk.relays import collected_database
-from tests.tasks_app.api.callers import Caller
+from tests.support.sdk.relays import collected_database, intercept
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = [pytest.mark.database, pytest.mark.usefixtures("transactional_db"), pytest.mark.each_engine]
@@ -87,7 +85,6 @@ def test_a_task_canceled_in_its_transaction_is_never_runnable(world: World, enqu
     with transaction.atomic():
         enqueue().cancel("changed my mind")
 
-    assert not OutboxEntry.objects.filter(state="PENDING").exists()  # what relays of every release send
     assert not outbox.retry(OutboxEntry.objects.get())
     world.send()
 
@@ -109,22 +106,36 @@ def test_cancels_with_children_are_delivered_among_plain_ones(tasks: Any, world:
     assert not OutboxCommand.objects.exists()
 
 
-def test_run_now_skips_what_a_relay_left_when_it_died_before_the_cancels(tasks: Any, monkeypatch) -> None:
-    tenant = make_tenant()
-    namespace = Namespace.objects.get(pk=tenant.namespace_id)
-    place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
-    with transaction.atomic():
-        for number in range(5):
-            tasks.add.enqueue(number).cancel()
-    with monkeypatch.context() as patch, pytest.raises(SystemExit):
-        patch.setattr(Ledger, "move", Mock(side_effect=SystemExit))
-        node_relay.Outbox(place).send()
-    assert Task.objects.filter(state="SCHEDULED").count() == 5
+def test_an_unsent_call_is_canceled_by_its_tombstone_alone(tasks: Any, world: World) -> None:
+    tasks.add.enqueue(1).cancel()
+    OutboxCommand.objects.all().delete()
 
-    assert Caller.of(tenant).post("/v1/tasks:run-now", {"delayed": True}).data["made_due"] == 0
+    world.send()
 
-    node_relay.Outbox(place).send()
-    assert Task.objects.filter(state="CANCELED").count() == 5
+    assert world.states() == ["CANCELED"]
+
+
+def test_a_cancel_that_1_10_writes_during_a_deploy_is_delivered(tasks: Any, world: World) -> None:
+    result = tasks.add.enqueue(1)
+    result.cancel()
+    OutboxEntry.objects.update(state="REFUSED", error_code="CANCELING", canceled_at=None)
+    result.refresh()
+    assert (result.status, result.metadata["cancel_requested"]) == ("READY", True)
+    assert not outbox.retry(OutboxEntry.objects.get())
+
+    world.send()
+
+    assert (world.states(), OutboxCommand.objects.count()) == (["CANCELED"], 0)
+
+
+def test_a_signal_before_the_cancel_of_an_unsent_call_is_no_refusal(tasks: Any, world: World) -> None:
+    result = tasks.add.enqueue(1)
+    result.signal("approved")
+    result.cancel()
+
+    world.send()
+
+    assert (world.states(), OutboxCommand.objects.count()) == (["CANCELED"], 0)
 
 
 def test_a_cancel_reaches_a_task_whose_entry_only_looks_unsent(world: World, enqueue: Callable[[], Any]) -> None:
@@ -293,13 +304,12 @@ def test_a_cancel_ends_a_task_that_orbit_would_refuse_with_a_conflict(world: Wor
     assert (ended.value.code, control.refusals(), world.states()) == ("CANCELED", [], [])
 
 
+@pytest.mark.parametrize("world", ["node"], indirect=True)  # The in-memory Orbit has no permissions.
 def test_a_cancel_that_the_relay_may_not_deliver_fails_the_result_and_can_be_repeated(tasks: Any, world: World) -> None:
     result = tasks.add.enqueue(1)
     result.signal("approved")
     result.cancel()
     with pytest.MonkeyPatch.context() as patch:
-        denied = PermissionDenied(code="PERMISSION_DENIED", status=403, message="out of scope")
-        patch.setattr(InMemoryOrbit, "submit_task", Mock(side_effect=denied))
         patch.setattr(Principal, "require_queue", Mock(side_effect=errors.PermissionDenied("out of scope")))
         written = dict(OutboxCommand.objects.values_list("pk", "next_attempt_at"))
         world.send()
@@ -334,16 +344,14 @@ def test_a_sent_task_is_signaled_and_canceled_by_its_id_without_reaching_orbit(w
     assert (world.signals(), world.states()) == (["approved"], ["CANCELED"])
 
 
-def test_a_full_queue_postpones_a_cancel_and_the_commands_behind_it(tasks, world, monkeypatch):
+def test_a_tombstone_that_has_to_wait_postpones_the_commands_behind_it(tasks, world, monkeypatch):
     result = tasks.add.enqueue(1)
     result.cancel()
     result.cancel()
-    full = ApiError(code="QUEUE_FULL", status=429, message="full", retry_after_ms=600_000)
-    monkeypatch.setattr(InMemoryOrbit, "submit_task", Mock(side_effect=full))
-    monkeypatch.setattr(node_relay, "accept_some", Mock(return_value=[errors.QueueFull(retry_after_ms=600_000)]))
-    earliest = timezone.now() + timedelta(seconds=600)
+    intercept(monkeypatch, lambda rows, request: [Answer.of_error("RATE_LIMITED", "busy")] * len(rows))
+    earliest = timezone.now()
 
     world.send()
 
     postponed = OutboxCommand.objects.filter(state="PENDING", next_attempt_at__gte=earliest)
-    assert list(postponed.values_list("attempts", "error_code")) == [(1, "QUEUE_FULL")] * 2
+    assert list(postponed.values_list("attempts", "error_code")) == [(1, "RATE_LIMITED")] * 2

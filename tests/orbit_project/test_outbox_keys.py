@@ -20,18 +20,17 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.errors import api_error
-from orbit_sdk.shared.outbox import bursts
+from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.shared.outbox.pruning import KEPT
+from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.testing import InMemoryOrbit
-from tasks_app import errors
 from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.outbox_rows import Delivery
 from tasks_app.domain.tasks.workflows.trees import Cancel, cancel_task
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.models import Namespace, Queue, Task
-from tasks_app.shared.outbox import bursts as outbox_bursts
-from tests.support.sdk.relays import Crash, collected_database, outbox_statements
+from tests.support.sdk.relays import SUPERSEDED, Crash, collected_database, intercept, set_constant
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = [pytest.mark.database, pytest.mark.each_engine]
@@ -57,19 +56,16 @@ class Relays:
         for _ in range(batches):
             send()
 
-    def around(self, request: Callable[..., Any], fail: Callable[..., Any]) -> Callable[..., Any]:
-        def hooked(*arguments: Any) -> Any:
-            try:
-                if self.before:
-                    self.before.pop()()
-                answer = request(*arguments)
-                if self.after:
-                    self.after.pop()()
-            except Down:
-                return fail(*arguments)
-            return answer
-
-        return hooked
+    def request(self, rows: list[Any], send: Hook) -> Any:
+        try:
+            if self.before:
+                self.before.pop()()
+            answers = send()
+            if self.after:
+                self.after.pop()()
+        except Down:
+            return [Answer.of_error("RATE_LIMITED", "busy", 3_600_000)] * len(rows)
+        return answers
 
 
 @pytest.fixture(params=["sdk", "node"])
@@ -78,25 +74,17 @@ def relays(request: pytest.FixtureRequest, transactional_db: None, monkeypatch: 
 
 
 def sdk_relays(monkeypatch: pytest.MonkeyPatch) -> Relays:
-    def unavailable(items: object) -> None:
-        raise api_error(code="RATE_LIMITED", status=429, message="busy", retry_after_ms=3_600_000)
-
     orbit = InMemoryOrbit(queues=["work"])
     relays = Relays(
         new=lambda: relay.Relay(orbit).run_once,
         waiting=lambda: sorted(orbit.get_task(task.task_id).payload for task in orbit.list_tasks() if not task.ended),
         end=lambda task_id: orbit.cancel_task(task_id, revision=orbit.get_task(task_id).revision),
     )
-    monkeypatch.setattr(orbit, "submit_tasks", relays.around(orbit.submit_tasks, unavailable))
+    intercept(monkeypatch, relays.request)
     return relays
 
 
 def node_relays(monkeypatch: pytest.MonkeyPatch) -> Relays:
-    def unavailable(principal: object, submissions: list[Any]) -> list[errors.OrbitError]:
-        error = errors.Unavailable()
-        error.retry_after_ms = 3_600_000
-        return [error for _ in submissions]
-
     def cancel(task_id: str) -> None:
         revision = Task.objects.get(task_id=task_id).revision
         cancel_task(operator_of(namespace.namespace_id), task_id, Cancel(SYSTEM, revision=revision))
@@ -109,7 +97,7 @@ def node_relays(monkeypatch: pytest.MonkeyPatch) -> Relays:
         waiting=lambda: sorted(task.payload.strip('"') for task in unfinished.all()),
         end=cancel,
     )
-    monkeypatch.setattr(node_relay, "accept_some", relays.around(node_relay.accept_some, unavailable))
+    intercept(monkeypatch, relays.request)
     return relays
 
 
@@ -157,7 +145,7 @@ def uncommitted(key: str) -> Iterator[None]:
 # -- Debounce
 
 
-def test_only_the_newest_unsent_entry_of_each_burst_is_sent(relays: Relays) -> None:
+def test_only_the_newest_entry_of_each_burst_waits(relays: Relays) -> None:
     debounced("first", "second", "third")
     debounced("other-case", key="DOC")
     debounced("other-handler", handler="g")
@@ -165,31 +153,7 @@ def test_only_the_newest_unsent_entry_of_each_burst_is_sent(relays: Relays) -> N
     relays.send()
 
     assert relays.waiting() == ["other-case", "other-handler", "third"]
-    for older in map(entry, ("first", "second")):
-        assert (older.state, older.error_code) == ("REFUSED", "CANCELED")
-        assert older.superseded_by == outbox.reference_of("third")
-        assert not outbox.retry(older)
-
-
-def test_a_long_burst_is_superseded_in_parts(relays: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (bursts, outbox_bursts):
-        monkeypatch.setattr(module, "BURST_ENTRIES", 3)
-    debounced(*"abcdefg")
-
-    relays.send()
-    assert (pending(), relays.waiting()) == (5, [])
-    relays.send(2)
-
-    assert (pending(), relays.waiting()) == (0, ["g"])
-
-
-def test_a_burst_that_keeps_growing_is_still_sent(relays: Relays) -> None:
-    debounced("first", "second")
-
-    with outbox_statements(before_update=lambda: debounced("third")):
-        relays.send()
-
-    assert (pending(), relays.waiting()) == (1, ["second"])
+    assert pending() == 0
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
@@ -209,22 +173,6 @@ def test_the_retry_of_an_older_entry_does_not_replace_a_newer_one(relays: Relays
     assert (pending(), relays.waiting()) == (0, ["new"])
 
 
-def test_a_newer_entry_backs_off_with_the_entry_that_it_waits_for(relays: Relays) -> None:
-    relays.before += [down, down]
-    debounced("old")
-    relays.send()
-    assert entry("old").attempts == 1
-    debounced("new")
-
-    relays.send(2)
-
-    assert entry("new").next_attempt_at == entry("old").next_attempt_at > timezone.now()
-    assert relays.waiting() == []
-    make_due()
-    relays.send()
-    assert (pending(), relays.waiting()) == (0, ["new"])
-
-
 def test_the_late_request_of_a_stalled_relay_replaces_nothing(relays: Relays) -> None:
     debounced("old")
     relays.before.append(lambda: (debounced("new"), relays.send()))
@@ -232,24 +180,6 @@ def test_the_late_request_of_a_stalled_relay_replaces_nothing(relays: Relays) ->
     relays.send()
 
     assert (pending(), relays.waiting()) == (0, ["new"])
-
-
-def test_a_relay_that_stalls_before_it_marks_an_entry_does_not_send_it(relays: Relays) -> None:
-    debounced("old")
-
-    with outbox_statements(before_update=lambda: (debounced("new"), relays.send())):
-        relays.send()
-
-    assert (entry("old").superseded_by, relays.waiting()) == (outbox.reference_of("new"), ["new"])
-
-
-def test_an_entry_that_another_relay_has_just_marked_is_not_superseded(relays: Relays) -> None:
-    debounced("old", "new")
-
-    with outbox_statements(before_update=lambda: OutboxEntry.objects.filter(key="old").update(attempts=1)):
-        relays.send()
-
-    assert (entry("old").state, relays.waiting()) == ("SENT", ["new"])
 
 
 def test_an_entry_that_is_canceled_during_its_request_does_not_replace_a_newer_one(relays: Relays) -> None:
@@ -302,10 +232,41 @@ def test_a_refused_cancel_does_not_hold_up_its_burst(relays: Relays) -> None:
     OutboxControl(outbox.reference_of("old"), InMemoryOrbit).cancel(None)
     OutboxCommand.objects.update(state="REFUSED")
     debounced("new")
+    make_due()
 
     relays.send()
 
     assert (pending(), relays.waiting()) == (0, ["new"])
+
+
+def test_an_urgent_call_is_not_replaced_by_an_older_one_that_follows_it(relays: Relays) -> None:
+    debounced("old")
+    outbox.add("new", SubmitTask("work", "h", "new", debounce=Debounce("doc", 3600), priority=9))
+
+    relays.send()
+
+    assert (pending(), relays.waiting()) == (0, ["new"])
+
+
+def test_a_call_after_a_restore_wins_although_its_position_is_lower(relays: Relays) -> None:
+    debounced("restarted", "lost")
+    OutboxEntry.objects.filter(key="lost").update(created_at=timezone.now() - timedelta(minutes=1))
+    with uncommitted("restarted"):
+        relays.send()
+
+    relays.send()
+
+    assert relays.waiting() == ["restarted"]
+
+
+def test_the_last_of_many_calls_with_given_keys_wins(relays: Relays) -> None:
+    tasks = [SubmitTask("work", "h", str(n), debounce=Debounce("doc", 3600)) for n in range(20)]
+    rows = [outbox_batches.NewEntry(t.payload, False, outbox.encode_request(t), 0, keys_of(t)) for t in tasks]
+    outbox_batches.add_many(rows, lambda index: [])
+
+    relays.send()
+
+    assert relays.waiting() == ["19"]
 
 
 def test_an_entry_that_commits_late_yields_to_a_newer_task_that_waits(relays: Relays) -> None:
@@ -315,7 +276,7 @@ def test_an_entry_that_commits_late_yields_to_a_newer_task_that_waits(relays: Re
 
     relays.send()
 
-    assert (entry("old").superseded_by, relays.waiting()) == (outbox.reference_of("new"), ["new"])
+    assert (entry("old").state, relays.waiting()) == ("SENT", ["new"])
 
 
 def test_an_entry_that_commits_after_the_newer_task_has_ended_begins_a_burst(relays: Relays) -> None:
@@ -329,13 +290,16 @@ def test_an_entry_that_commits_after_the_newer_task_has_ended_begins_a_burst(rel
     assert relays.waiting() == ["old"]
 
 
-def test_superseded_entries_expire_like_sent_ones(relays: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_that_an_earlier_release_superseded_expire_like_sent_ones(
+    relays: Relays, monkeypatch: pytest.MonkeyPatch
+) -> None:
     debounced("first", "second", "third")
+    OutboxEntry.objects.exclude(key="third").update(**SUPERSEDED)
     outbox.add("refused", SubmitTask("work", "h", None, priority=99))
     relays.send()
     long_ago = timezone.now() - KEPT - timedelta(hours=1)
     OutboxEntry.objects.update(next_attempt_at=long_ago, updated_at=long_ago)
-    monkeypatch.setattr(node_relay, "PRUNE_ENTRIES", 1)
+    set_constant(monkeypatch, "pruning.PRUNE_ENTRIES", 1)
     send: Any = relays.new()
 
     for _ in range(3):
@@ -355,7 +319,7 @@ def test_a_flood_does_not_delay_another_key(relays: Relays, flooder: str | None,
     relays.send()
 
     assert relays.waiting().count("other") == 3
-    assert pending() == 103 - node_relay.ENTRIES
+    assert pending() == 103 - BATCH_ITEMS_MAX
 
 
 def test_more_keys_than_fit_a_batch_take_turns(relays: Relays) -> None:
@@ -370,10 +334,9 @@ def test_more_keys_than_fit_a_batch_take_turns(relays: Relays) -> None:
 
 
 def test_keys_take_turns_when_only_one_entry_fits_a_batch(relays: Relays, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay, "BATCH_BODY_BYTES_MAX", 1)
+    set_constant(monkeypatch, "table.BODY_BYTES_MAX", 1)
     for customer in "abc":
         flood(customer, 32)
-    monkeypatch.setattr("tasks_app.domain.tasks.submission.submission.PAYLOAD_BYTES_MAX", 1)
 
     relays.send(3)
 
@@ -454,7 +417,9 @@ def test_a_queue_that_is_deleted_during_a_round_is_created_again(transactional_d
 
     relays = node_relays(monkeypatch)
     outbox.add("a", SubmitTask("late", "h", "a"))
-    relays.before.append(delete)
+    answers = Delivery.answers
+    deletions = [delete]  # after the relay has looked the queue up
+    monkeypatch.setattr(Delivery, "answers", lambda self: (deletions and deletions.pop()(), answers(self))[1])
 
     relays.send(2)
 

@@ -14,6 +14,7 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.shared.outbox import table
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, write
 from tests.support.sdk.relays import send as send
@@ -107,11 +108,11 @@ def test_a_backlog_does_not_delay_another_queue(send: SendBatch, flooded: str, i
     assert task_of("single")
 
 
-@pytest.mark.parametrize(("batch_bytes", "rounds"), [(relay.BATCH_BODY_BYTES_MAX, 3), (1, 9)])
+@pytest.mark.parametrize(("batch_bytes", "rounds"), [(table.BODY_BYTES_MAX, 3), (1, 9)])
 def test_more_queues_than_fit_a_batch_take_turns(
     db: None, monkeypatch: pytest.MonkeyPatch, batch_bytes: int, rounds: int
 ) -> None:
-    monkeypatch.setattr(relay, "BATCH_BODY_BYTES_MAX", batch_bytes)
+    monkeypatch.setattr(table, "BODY_BYTES_MAX", batch_bytes)
     queues = [f"q{number}" for number in range(9)]
     orbit = InMemoryOrbit(queues=queues)
     for queue in queues:

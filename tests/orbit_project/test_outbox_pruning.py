@@ -7,13 +7,12 @@ from django.db.models import F
 
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes.relay import Outbox
-from orbit_sdk import NotFound, OrbitClient
+from orbit_sdk import NotFound
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import app_handles
 from orbit_sdk.contrib.django.outbox.entries import new_key
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.encoding.wire import Response
 from orbit_sdk.shared.generated_keys import is_outbox_key
 from orbit_sdk.shared.outbox import pruning
 from tasks_app.domain.upkeep.retention import Retention, generated_keys
@@ -24,29 +23,10 @@ from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks
 from tests.support.sdk.backend import fresh_tasks
 from tests.support.sdk.backend import orbit as orbit
-from tests.support.sdk.relays import collected_database, write
+from tests.support.sdk.relays import SUPERSEDED, client_of, collected_database, write
 from tests.tasks_app import factories as f
-from tests.tasks_app.api.callers import Caller
 
 pytestmark = pytest.mark.each_engine
-
-
-class InProcess:
-    """A transport to the server's views."""
-
-    def __init__(self, tenant):
-        self._caller = Caller(tenant.token)
-
-    def send(self, request, *, timeout):
-        headers = {"Authorization": f"Bearer {self._caller.token}"}
-        got = self._caller.client.generic(
-            request.method, request.path, request.body or b"", "application/json", headers=headers
-        )
-        return Response(got.status_code, {name.lower(): value for name, value in got.items()}, got.content)
-
-
-def client_of(tenant):
-    return OrbitClient("http://127.0.0.1", tenant.token, queues={"main": tenant.queue_id}, transport=InProcess(tenant))
 
 
 class Project:
@@ -56,12 +36,10 @@ class Project:
         if kind == "sdk":
             self._relay = Relay(client_of(tenant))
             self.send, self._prune = self._relay.run_once, lambda: self._relay._prune_if_due(None)
-            self._superseded = self._relay._table._superseded
         else:
             namespace = Namespace.objects.get(pk=tenant.namespace_id)
             self._relay = Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database()))
-            self.send, self._prune = self._relay.send, self._relay._prune_if_due
-            self._superseded = self._relay._superseded
+            self.send, self._prune = self._relay.send, self._relay._pruner.step_if_due
 
     def run(self, key, report=Report.SUCCEEDED):
         write(key, queue="main")
@@ -76,8 +54,8 @@ class Project:
         while self._retention.step():
             pass
         if passed:
-            self._relay._pruner._revisit_at = self._superseded._revisit_at = 0
-        self._relay._prune_at = 0
+            self._relay._pruner._revisit_at = 0
+        self._relay._pruner._due_at = 0
         while self._prune():
             pass
         return set(OutboxEntry.objects.values_list("key", flat=True))
@@ -130,27 +108,9 @@ def test_an_old_entry_that_was_just_sent_keeps_its_key_for_a_second_relay(projec
     assert (project.prune_on(17.1), count("orbit_idempotency_record")) == (set(), 0)
 
 
-def test_old_refused_entries_are_searched_for_superseded_ones_only_twice_a_day(project):
-    project.run(new_key())
-    upgrade()
-    write("canceled")
-    refused = OutboxEntry.objects.filter(key="canceled")
-    refused.update(state="REFUSED", error_code="CANCELED")
-    assert project.prune_on(40) == {"canceled"}
-    write("recent")
-    OutboxEntry.objects.filter(key="recent").update(state="SENT", task_id="a" * 32)
-    sent_at = refused.get().updated_at + timedelta(days=38)
-    OutboxEntry.objects.filter(key="recent").update(next_attempt_at=sent_at, updated_at=sent_at)
-
-    refused.update(superseded_by="a" * 32)  # A search that read the entry would now delete it.
-
-    assert project.prune_on(40) == {"canceled", "recent"}
-    assert project.prune_on(40.6) == {"recent"}
-
-
 def test_superseded_entries_expire_although_no_sent_one_gets_that_old(project):
     write("superseded")
-    OutboxEntry.objects.update(state="REFUSED", superseded_by="a" * 32)
+    OutboxEntry.objects.update(**SUPERSEDED)
     project.prune_on(29)
     key = project.run(new_key())
     assert project.prune_on(31) == {key}

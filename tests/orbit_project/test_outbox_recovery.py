@@ -5,17 +5,17 @@ from dataclasses import replace
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.utils import timezone
 
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.management.commands.orbit_recover import Command as ServerCommand
-from orbit_project.serving.outboxes import relay
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.management.commands import orbit_recover as project
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from tasks_app import ids
 from tasks_app.models import Namespace, Task
-from tests.support.sdk.relays import collected_database
+from tests.support.sdk.relays import collected_database, set_constant
 from tests.tasks_app import factories as f
 
 
@@ -30,13 +30,13 @@ def empty_outbox(database):
 def test_the_sent_and_pending_entries_of_the_destination_are_recovered(
     empty_outbox, settings, tmp_path, monkeypatch, source
 ):
-    monkeypatch.setattr(relay, "EXPORT_ENTRIES", 1)
-    monkeypatch.setattr(project, "PAGE_ENTRIES", 1)
+    set_constant(monkeypatch, "exports.PAGE_ENTRIES", 1)
     namespace, task_id = Namespace.objects.get(pk=f.make_tenant().namespace_id), ids.new_id(f.now())
     name, file, options = f"{namespace.application.name}/{namespace.name}", tmp_path / "outbox", []
     for key, columns in {
         "sent": {"state": "SENT", "task_id": task_id},
         "refused": {"state": "REFUSED"},
+        "canceled": {"canceled_at": timezone.now()},
         "elsewhere": {"destination": "reports"},
         "pending": {"state": "PENDING"},
     }.items():

@@ -1,4 +1,4 @@
-"""The SDK's outbox relay and the node's follow the same rules (docs/internals/decisions/two-relays.md)."""
+"""The SDK's outbox relay and the node's reach Orbit in different ways, with the same results."""
 
 import itertools
 import threading
@@ -19,8 +19,6 @@ from orbit_sdk.contrib.django.defining import priorities
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import wakeups
-from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.limits import BATCH_ITEMS_MAX
 from tasks_app.models import Task
 from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, outcomes
 from tests.support.sdk.relays import send as send
@@ -105,15 +103,6 @@ def test_a_repeated_call_is_accepted_with_other_options_after_its_task_was_delet
 def test_both_try_the_same_levels_for_every_django_priority() -> None:
     for priority in range(-100, 101):
         assert set(outbox_forms.possible_levels(priority)) == set(priorities.possible_levels(priority)), priority
-
-
-def test_both_have_the_same_batch_size_order_and_periods() -> None:
-    assert node_relay.ENTRIES == BATCH_ITEMS_MAX
-    assert [order == node_relay.BY_AGE for order in node_relay.ORDERS] == [
-        order == relay.BY_AGE for order in relay.ORDERS
-    ]
-    for name in ("POLL_SECONDS", "LONGEST_DELAY_SECONDS", "PRUNE_SECONDS", "PRUNE_ENTRIES"):
-        assert getattr(node_relay, name) == getattr(relay, name), name
 
 
 @pytest.mark.parametrize(

@@ -5,13 +5,13 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
-from orbit_project.serving.outboxes.relay import ENTRIES, Outbox
+from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay import relay
-from orbit_sdk.limits import BATCH_BODY_BYTES_MAX
+from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.relays import node as node
 from tests.support.sdk.relays import outbox_statements, write
@@ -40,6 +40,17 @@ def test_entries_that_do_not_fit_ask_for_another_round(sender: relay.Relay) -> N
     assert sender.run_once().may_have_more
 
 
+def test_only_the_large_entries_that_are_sent_are_read(sender: relay.Relay, monkeypatch: pytest.MonkeyPatch) -> None:
+    size = BATCH_BODY_BYTES_MAX * 2 // 5
+    for number in range(6):
+        outbox.add(f"k{number}", SubmitTask("work", "h", "x" * size))
+    read, rows = [], sender._table._rows
+    monkeypatch.setattr(sender._table, "_rows", lambda *given: read.append(rows(*given)) or read[-1])
+
+    assert sender.run_once().sent == 2
+    assert len(str(read)) // size == 2
+
+
 @pytest.mark.parametrize("state", ["PENDING", "REFUSED"])
 def test_a_signal_that_waits_for_its_entry_adds_nothing_to_a_poll(sender: relay.Relay, state: str) -> None:
     write("k")
@@ -53,6 +64,6 @@ def test_a_signal_that_waits_for_its_entry_adds_nothing_to_a_poll(sender: relay.
 
 
 def test_a_woken_node_reads_again_only_after_a_full_batch(node: Outbox) -> None:
-    write(*(f"k{number}" for number in range(ENTRIES + 1)))
+    write(*(f"k{number}" for number in range(BATCH_ITEMS_MAX + 1)))
 
     assert [node.send(was_woken=True) for _ in range(2)] == [True, False]

@@ -1,6 +1,7 @@
 """Both relays deliver the changes of schedules that a process without credentials has stored."""
 
 import json
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from unittest.mock import Mock, patch
 from uuid import UUID
@@ -10,16 +11,17 @@ from django.test import override_settings
 from django.utils import timezone
 
 import orbit_sdk
-from orbit_project.serving.outboxes import commands
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.worker.refusals import find_refusals
+from orbit_sdk.shared.outbox.rows import Answer, Status
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 from tasks_app import errors
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Namespace, Plan, PlanVersion
 from tests.support.sdk.backend import settings_of
-from tests.support.sdk.relays import Crash
+from tests.support.sdk.relays import intercept
 from tests.support.sdk.relays import send as send
 
 pytestmark = pytest.mark.each_engine
@@ -50,21 +52,26 @@ def plans(send) -> dict[str, str]:
             for plan in Plan.objects.filter(deleted_at=None)
         }
     else:
-        stored = send.__self__._client._plans._plans
+        stored = send.__self__._orbit._client._plans._plans
     return {name.partition(":")[2]: str(plan) for name, plan in stored.items()}
 
 
-def delivery(send, effect):
-    target = (commands, "apply_change") if is_node(send) else (ScheduleChange, "send")
-    return patch.object(*target, Mock(side_effect=effect))
+@contextmanager
+def delivery(instead):
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        intercept(monkeypatch, instead)
+        yield
 
 
-def test_changes_arrive_in_order_and_are_hidden_from_earlier_relays(send, report):
+def failing(answer):
+    return delivery(lambda rows, request: [answer] * len(rows))
+
+
+def test_changes_arrive_in_order(send, report):
     for name in "ab":
         report.set_schedule(name, timedelta(hours=1), args=[UUID(int=1)])
         report.delete_schedule(name)
     report.set_schedule("a", "0 7 * * *", args=[CUSTOMER])
-    assert not OutboxCommand.objects.filter(state="PENDING").exists()
 
     send()
 
@@ -76,40 +83,49 @@ def test_changes_arrive_in_order_and_are_hidden_from_earlier_relays(send, report
 def test_a_change_says_which_options_its_call_has_chosen(send, report):
     report.using(retry=2, timeout=5).set_schedule("a", "@daily", args=[CUSTOMER])
 
-    with patch("orbit_sdk.tasks.named_schedules._set_plan") as set_plan:
+    sent = []
+
+    with delivery(lambda rows, request: sent.extend(rows) or request()):
         send()
 
-    own_options = json.loads(Plan.objects.get().own_options) if is_node(send) else set_plan.call_args.args[-1]
+    own_options = json.loads(Plan.objects.get().own_options) if is_node(send) else sent[0].members["own_options"]
     assert set(own_options) == {"retry", "attempt_timeout_ms"}
 
 
-def test_a_second_relay_neither_repeats_nor_overtakes_a_change(send, report):
-    report.set_schedule("a", "@daily", args=[CUSTOMER])
-    report.delete_schedule("a")
-
-    def run_second_relay_and_die(*_):
-        with delivery(send, None) as second:
-            send()
-        assert not second.called
-        raise Crash
-
-    with delivery(send, run_second_relay_and_die), pytest.raises(Crash):
+@pytest.mark.parametrize("last_is_set", [False, True])
+def test_the_late_request_of_a_stalled_relay_undoes_no_change(send, report, last_is_set):
+    changes = [lambda: report.set_schedule("a", "@daily", args=[CUSTOMER]), lambda: report.delete_schedule("a")]
+    first, last = reversed(changes) if last_is_set else changes
+    first()
+    stalled = []
+    with delivery(lambda rows, request: stalled.append(request) or [Answer(Status.WAITING)]):
         send()
-    OutboxCommand.objects.update(next_attempt_at=timezone.now())
+    last()
     send()
 
-    assert not plans(send) and not OutboxCommand.objects.exists()
+    assert [answer.status for answer in stalled[0]()] == ["DONE"]
+    assert bool(plans(send)) == last_is_set and not OutboxCommand.objects.exists()
+
+
+def test_a_change_that_1_10_writes_during_a_deploy_is_delivered(send, report):
+    report.set_schedule("a", "@daily", args=[CUSTOMER])
+    OutboxCommand.objects.update(state="DEFERRED")
+
+    send()
+    send()
+
+    assert set(plans(send)) == {"a"}
 
 
 def test_a_failed_change_is_repeated_and_delays_only_its_schedule(send, report):
     report.delete_schedule("a")
-    with delivery(send, errors.Unavailable("down") if is_node(send) else orbit_sdk.ConnectionLost("down")):
+    with failing(Answer.of_error("RATE_LIMITED", "busy", 3_600_000)):
         send()
-    for name in "ab":
-        report.set_schedule(name, "@daily", args=[CUSTOMER])
+    report.set_schedule("b", "@daily", args=[CUSTOMER])
     send()
-    assert set(plans(send)) == {"b"}
+    assert (set(plans(send)), OutboxCommand.objects.get().attempts) == ({"b"}, 1)
 
+    report.set_schedule("a", "@daily", args=[CUSTOMER])
     OutboxCommand.objects.update(next_attempt_at=timezone.now())
     send()
     assert set(plans(send)) == {"a", "b"} and not OutboxCommand.objects.exists()
@@ -128,8 +144,8 @@ def test_a_refusal_is_reported_and_blocks_nothing(send, report, caplog):
     report.set_schedule("a", "@daily", args=[CUSTOMER])
     send()
     report.set_schedule("b", "@daily", args=[CUSTOMER])
-    full = orbit_sdk.FailedPrecondition(code="FAILED_PRECONDITION", status=409, message="max_plans")
-    with patch.object(ScheduleChange, "send", side_effect=full):  # The in-memory Orbit has no such limit.
+    full = failing(Answer.of_error("FAILED_PRECONDITION", "max_plans"))  # The in-memory Orbit has no such limit.
+    with nullcontext() if is_node(send) else full:
         send()
     assert find_refusals("").text == f"Changes of schedules: 1\nLatest: {report.module_path} (FAILED_PRECONDITION)"
     assert "build_report:b" in caplog.text
@@ -140,21 +156,13 @@ def test_a_refusal_is_reported_and_blocks_nothing(send, report, caplog):
     assert set(plans(send)) == {"b"}
 
 
-@pytest.mark.parametrize("send", ["sdk"], indirect=True)
-@pytest.mark.parametrize(
-    ("error", "is_kept"),
-    [
-        (orbit_sdk.PermissionDenied(code="PERMISSION_DENIED", status=403, message="plans:manage"), True),
-        (orbit_sdk.NotFound(code="NOT_FOUND", status=404, message="no such path"), True),
-        (orbit_sdk.NotFound(code="NOT_FOUND", status=404, message="no such queue"), False),
-    ],
-)
-def test_a_change_waits_for_a_permission_or_an_upgrade(send, report, caplog, error, is_kept):
+@pytest.mark.parametrize("send", ["node"], indirect=True)
+def test_a_change_waits_for_a_permission(send, report, caplog):
     report.set_schedule("a", "@daily", args=[CUSTOMER])
-    with delivery(send, error):
+    with patch.object(Principal, "require", side_effect=errors.PermissionDenied("plans:manage")):
         send()
-    assert caplog.records[-1].levelname == ("WARNING" if is_kept else "ERROR")
+    assert (caplog.records[-1].levelname, plans(send)) == ("WARNING", {})
 
     OutboxCommand.objects.update(next_attempt_at=timezone.now())
     send()
-    assert ("a" in plans(send)) == is_kept
+    assert "a" in plans(send)

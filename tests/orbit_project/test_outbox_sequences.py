@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django.outbox.keys import keys_of
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.testing import InMemoryOrbit
 from tests.orbit_project.test_outbox_order import HOUR, call, cancel, flood
-from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch
+from tests.support.sdk.relays import QUEUE_LIMIT, SendBatch, intercept
 from tests.support.sdk.relays import send as send
 
 pytestmark = [pytest.mark.database, pytest.mark.each_engine]
@@ -75,16 +75,12 @@ def test_refused_and_deleted_entries_leave_the_sequence(send: SendBatch) -> None
     assert sent() == {"second", "last"}
 
 
-@pytest.mark.parametrize("canceled", ["first", "holder"])
-def test_no_entry_passes_one_that_waits_for_a_cancel(send: SendBatch, canceled: str) -> None:
+def test_no_entry_passes_one_that_waits_for_a_cancel(send: SendBatch) -> None:
     call("holder", unique_key="u")
     send()
-    if canceled == "holder":
-        cancel("holder")
+    cancel("holder")
     call("first", sequence_key="s", unique_key="u")
     call("second", sequence_key="s")
-    if canceled == "first":
-        cancel("first")
     OutboxCommand.objects.update(next_attempt_at=timezone.now() + HOUR)
 
     send()
@@ -93,6 +89,18 @@ def test_no_entry_passes_one_that_waits_for_a_cancel(send: SendBatch, canceled: 
     send()
     send()
     assert sent() == {"holder", "first", "second"}
+
+
+def test_a_canceled_entry_does_not_wait_for_the_head_of_its_sequence(send: SendBatch) -> None:
+    flood("main", QUEUE_LIMIT)
+    for key in ("head", "canceled"):
+        call(key, "main", sequence_key="s")
+    send()
+    cancel("canceled")
+
+    send()
+
+    assert {"head", "canceled"} & sent() == {"canceled"}
 
 
 def test_the_place_of_a_canceled_entry_is_pruned_with_it(send: SendBatch) -> None:
@@ -113,16 +121,15 @@ def test_overlapping_relays_with_lost_replies_keep_the_order(db: None, monkeypat
         queue = chance.choices(["work", "main", "missing"], [8, 4, 1])[0]
         task = SubmitTask(queue, "h", number, sequence_key=str(number % 3), priority=chance.randrange(9))
         outbox.add(str(number), task)
-    submit = orbit.submit_tasks
 
-    def submit_late(items):
+    def submit_late(rows, request):
         if chance.random() < 0.1:
             Relay(orbit, batch=5).run_once()
         if chance.random() < 0.3:
             chance.choice([orbit.lose_next_answer, orbit.unknown_next_commit])(took_effect=chance.random() < 0.5)
-        return submit(items)
+        return request()
 
-    monkeypatch.setattr(orbit, "submit_tasks", submit_late)
+    intercept(monkeypatch, submit_late)
     while OutboxEntry.objects.filter(state="PENDING").exists():
         Relay(orbit).run_once()
         make_due()

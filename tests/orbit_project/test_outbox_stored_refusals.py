@@ -28,10 +28,16 @@ def refusal(message: str = "task.tags: is not a known field", code: str = "INVAL
 
 @pytest.fixture
 def migrate(transactional_db: None) -> Iterator[Migrate]:
-    """Unapplies the migration, and returns a function that applies it."""
+    """Unapplies the data migrations, and returns a function that applies them."""
     apply = partial(call_command, "migrate", "orbit_outbox", verbosity=0)
     apply("0019", fake=True)
-    yield partial(apply, "0020")
+
+    def run() -> None:
+        apply("0020")
+        apply("0022", fake=True)
+        apply("0023")
+
+    yield run
     apply(fake=True)
 
 
@@ -52,9 +58,9 @@ def test_entries_are_sent_in_their_order_and_real_refusals_stay(send: SendBatch,
     assert dict(OutboxEntry.objects.values_list("key", "next_attempt_at")) == due_times
     assert (outcomes()["invalid"], outcomes()["canceled"]) == (
         ("REFUSED", "INVALID_ARGUMENT"),
-        ("REFUSED", "CANCELING"),
+        ("PENDING", ""),
     )
-    assert not OutboxEntry.objects.filter(state="PENDING", attempts__gt=0).exists()
+    assert not OutboxEntry.objects.filter(state="PENDING", canceled_at=None, attempts__gt=0).exists()
     for count in (32, 40):
         send()
         assert sent() - {"canceled"} == set(numbers[:count])
@@ -70,6 +76,7 @@ def test_cancels_are_delivered_and_real_refusals_stay(send: SendBatch, migrate: 
     }
     for key, columns in refusals.items():
         call(key)
+        send()
         cancel(key)
         commands = OutboxCommand.objects.filter(reference=outbox.reference_of(key))
         commands.update(payload='{"tree":{"reason":null}}', **columns)
@@ -77,7 +84,6 @@ def test_cancels_are_delivered_and_real_refusals_stay(send: SendBatch, migrate: 
     migrate()
     send()
 
-    assert sent() == {"field", "tree", "path"}, "their placeholders"
     assert list(OutboxCommand.objects.values_list("state", "error_message")) == [("REFUSED", "no such task")]
 
 

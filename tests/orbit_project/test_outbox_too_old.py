@@ -1,11 +1,12 @@
 """What a relay or server is too old for stays pending, and is sent after the upgrade."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from django.db import transaction
 
-from orbit_sdk import InvalidArgument, NotFound, SubmitTask, WaitTimeout
+from orbit_sdk import NotFound, SubmitTask, WaitTimeout
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import schedule_changes
@@ -49,22 +50,14 @@ def test_an_unknown_field_holds_up_only_its_entry_and_sequence(send: SendBatch) 
     assert sent() == {"first", "second", "other"}
 
 
-def test_a_field_that_the_server_does_not_know_leaves_its_entry_pending(monkeypatch) -> None:
+def test_rows_wait_for_a_server_that_has_the_relays_route(monkeypatch) -> None:
     orbit = InMemoryOrbit(queues=["work"])
-    call("tagged", tags=["t"])
-    call("plain")
-    submit = orbit.submit_tasks
+    call("k")
+    monkeypatch.setattr(orbit, "call", Mock(side_effect=NotFound(code="NOT_FOUND", status=404, message="no such path")))
 
-    def submit_to_old_server(items):
-        if any(item.task.tags for item in items):
-            message = "items[0].task.tags: is not a known field"
-            raise InvalidArgument(code="INVALID_ARGUMENT", status=400, message=message)
-        return submit(items)
-
-    monkeypatch.setattr(orbit, "submit_tasks", submit_to_old_server)
     Relay(orbit).run_once()
 
-    assert outcomes() == {"tagged": ("PENDING", "TOO_OLD"), "plain": ("SENT", "")}
+    assert outcomes() == {"k": ("PENDING", "TOO_OLD")}
 
 
 def test_the_cancel_of_an_entry_with_an_unknown_field_waits(send: SendBatch) -> None:
@@ -74,14 +67,13 @@ def test_the_cancel_of_an_entry_with_an_unknown_field_waits(send: SendBatch) -> 
 
     send()
 
-    assert outcomes() == {"k": ("REFUSED", "CANCELING")}, "a newer relay may have sent it"
+    assert outcomes() == {"k": ("PENDING", "TOO_OLD")}, "a newer relay may have sent it"
     assert OutboxCommand.objects.values_list("state", "error_code").get() == ("PENDING", "TOO_OLD")
 
 
 @pytest.mark.parametrize(
     "future",
     [
-        {"action": "PAUSE"},
         {"payload": '{"future":1}'},
         {"payload": '{"tree":{"reason":null,"future":1}}'},
         {"payload": '{"tree":{"reason":null,"scope":"FUTURE"}}'},
@@ -127,6 +119,6 @@ def test_a_schedule_with_an_unknown_field_waits(send: SendBatch, is_in_request: 
 
     send()
 
-    assert OutboxCommand.objects.get().state == "DEFERRED"
+    assert OutboxCommand.objects.get().state == "PENDING"
     assert "upgrade the server" in caplog.text
     assert "is not a known field" in caplog.text

@@ -8,14 +8,13 @@ from pathlib import Path
 
 import pytest
 from django.core.management import call_command
-from django.db import transaction
+from django.db import DatabaseError, transaction
 from django.test import override_settings
 from django.utils import timezone
 
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxConfig
-from orbit_project.serving.outboxes import relay as node_relay
 from orbit_project.serving.outboxes.relay import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -75,7 +74,7 @@ def keys(state: str) -> set[str]:
 
 @pytest.mark.database
 def test_urgent_entries_go_first_and_old_ones_do_not_starve(node: Outbox, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_relay, "ENTRIES", 1)
+    monkeypatch.setattr(node._rounds, "_batch", 1)
     write("old")
     write("second")
     for number in range(5):
@@ -100,7 +99,7 @@ def test_entries_of_another_alias_stay_and_an_unknown_queue_id_is_refused(node: 
 
 @pytest.mark.database
 def test_sent_entries_are_deleted_when_the_sdk_would(node: Outbox, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_relay, "PRUNE_ENTRIES", 1)
+    monkeypatch.setattr("tasks_app.shared.outbox.pruning.PRUNE_ENTRIES", 1)
     for key, state, hours in (("a", "SENT", 1), ("b", "SENT", 1), ("recent", "SENT", -1), ("refused", "REFUSED", 1)):
         write(key)
         moment = timezone.now() - KEPT - timedelta(hours=hours)
@@ -116,13 +115,16 @@ def test_sent_entries_are_deleted_when_the_sdk_would(node: Outbox, monkeypatch: 
 
 
 @pytest.mark.database
-def test_a_project_that_has_not_migrated_since_the_last_release_is_served(node: Outbox) -> None:
+def test_the_entries_of_a_project_wait_for_its_migration(node: Outbox) -> None:
     write("k")
     call_command("migrate", "orbit_outbox", "0017", verbosity=0)
     try:
-        node.send()
+        with pytest.raises(DatabaseError, match="canceled_at"):
+            node.send()
     finally:
         call_command("migrate", "orbit_outbox", verbosity=0)
+
+    node.send()
 
     assert keys("SENT") == {"k"}
 
@@ -141,4 +143,4 @@ def test_a_relative_sqlite_path_starts_at_the_working_directory_unless_the_packa
         node = Outbox(OutboxConfig("shop/live", parse_database_url("sqlite:///shop.sqlite3")))
 
     with closing(node._databases["default"]):
-        assert node.execute("SELECT * FROM location") == [(directories[0],)]
+        assert node._table.execute("SELECT * FROM location") == [(directories[0],)]

@@ -19,7 +19,7 @@ DAY = timedelta(days=1)
 MONDAY = (datetime.now(UTC) + 10 * DAY).replace(microsecond=0)
 TUESDAY, WEDNESDAY = MONDAY + DAY, MONDAY + 2 * DAY
 UNSENT = """
-    SELECT id FROM public.orbit_outbox_outboxentry WHERE state = 'PENDING' OR error_code = 'CANCELING'
+    SELECT id FROM public.orbit_outbox_outboxentry WHERE state = 'PENDING'
     UNION ALL SELECT id FROM public.orbit_outbox_outboxcommand WHERE state = 'PENDING'
 """
 BLOCKED = """

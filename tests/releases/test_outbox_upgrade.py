@@ -1,83 +1,103 @@
-"""A project that is deployed before its server and its relays loses nothing: its rows wait for their upgrade."""
+"""The outbox rows of every kind that 1.10.0 writes are delivered, whether it wrote them before `migrate` or after."""
 
 import json
 from pathlib import Path
 
 import pytest
-from django.db import connection, transaction
+from django.core.management import call_command
+from django.db import connection
 from django.utils import timezone
 
-from orbit_sdk import OrbitClient, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
-from orbit_sdk.contrib.django.outbox import cancels, schedule_changes
-from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.shared.outbox import tree_cancels
-from orbit_sdk.tasks.named_schedules import ScheduleChange
-from tests.orbit_project.test_outbox_order import call, cancel, task_of
-from tests.releases.deployment import Programs, checkout_of, deployed
+from tasks_app.models import Plan
+from tests.orbit_project.test_outbox_order import call, task_of
+from tests.releases.deployment import Programs, checkout_of
+from tests.support.sdk.relays import client_of
+from tests.tasks_app.factories import make_tenant
 
-pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.slow]
-RELEASE = "4606731"  # It knows neither a cancel of one call nor a schedule's own options.
-ONE_ROUND = """
+pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.slow, pytest.mark.each_engine]
+RELEASE, ITS_LAST_MIGRATION = "4606731", "0017"
+WEB_PROCESS = """
 import json, sys, django
 from django.conf import settings
 settings.configure(DATABASES={"default": json.loads(sys.argv[1])}, INSTALLED_APPS=["orbit_sdk.contrib.django"])
 django.setup()
-from orbit_sdk import OrbitClient
-from orbit_sdk.contrib.django.relay import Relay
-Relay(OrbitClient.from_env()).run_once()
-"""
+from django.db import transaction
+from orbit_sdk import Debounce, SubmitTask
+from orbit_sdk.contrib.django.outbox import entries, schedule_changes
+from orbit_sdk.contrib.django.outbox.controls import OutboxControl
+from orbit_sdk.tasks.named_schedules import ScheduleChange
 
+def call(key, **options):
+    entries.add(key, SubmitTask("main", "h", key, **options))
 
-def write_new_forms() -> None:
-    call("unsent")
-    cancel("unsent")
-    cancel("sent")
-    with transaction.atomic():
-        by_tag = tree_cancels.payload_of(None, scope="TAGGED", tag="t")
-        cancels.store(cancels.find_entries([outbox.reference_of("tagged")]), by_tag, "")
+def control(key):
+    return OutboxControl(entries.reference_of(key), None)
+
+with transaction.atomic():
+    call("plain", tags=["t"])
+    control("plain").signal("approved", 1)
+    call("head", sequence_key="s")
+    call("behind", sequence_key="s")
+    call("older", debounce=Debounce("k", 3600))
+    call("newer", debounce=Debounce("k", 3600))
+    call("secret", sensitive=True)
+    control("secret").cancel("unsent")
+    control("sent").cancel_tree("sent")
     times = {"cron": "0 3 * * *", "timezone": "UTC"}
-    schedule_changes.store("daily", ScheduleChange("h:daily", [], times, SubmitTask("work", "h", None), ["priority"]))
+    for name in ("kept", "deleted"):
+        schedule_changes.store(name, ScheduleChange(name, [], times, SubmitTask("main", "h", None)))
+    schedule_changes.store("deleted", ScheduleChange("deleted", ["deleted"], {}, None))
+"""
+# What the relay of 1.10.0 leaves behind when it stops during a large cancel and the change of a schedule.
+RELAY_MARKS = {"action = 'CANCEL'": "DEFERRED", "action = 'SCHEDULE'": "0123456789abcdef" * 2}
 
 
-def stored_commands() -> list[tuple[str, str]]:
-    """Return the commands' states and payloads, and make them due."""
-    OutboxCommand.objects.update(next_attempt_at=timezone.now())
-    return list(OutboxCommand.objects.order_by("id").values_list("state", "payload"))
-
-
-def run_released_relay(programs: Programs) -> None:
-    database = {name: connection.settings_dict[name] for name in ("NAME", "HOST", "PORT", "USER", "PASSWORD")}
+def run_released_web_process(directory: Path) -> None:
+    database = {name: str(connection.settings_dict[name]) for name in ("NAME", "HOST", "PORT", "USER", "PASSWORD")}
     database["ENGINE"] = f"django.db.backends.{connection.vendor.replace('sqlite', 'sqlite3')}"
     if connection.vendor == "postgresql":  # The tests' tables are in the server's schema.
         with connection.cursor() as cursor:
             cursor.execute("SELECT current_schema()")
             database["OPTIONS"] = {"options": f"-c search_path={cursor.fetchone()[0]}"}
-    programs.run("-c", ONE_ROUND, json.dumps(database))
+    Programs(checkout_of(RELEASE), directory, "", directory / "none").run("-c", WEB_PROCESS, json.dumps(database))
 
 
-def test_rows_wait_for_the_upgrade_of_the_server_and_the_relay(transactional_db: None, tmp_path: Path, caplog) -> None:
-    with deployed(RELEASE, tmp_path) as deployment:
-        released = Programs(checkout_of(RELEASE), tmp_path, deployment.node.url, deployment.credentials)
-        client = OrbitClient.from_credentials_file(deployment.credentials, url=deployment.node.url)
-        call("sent")
-        call("tagged", tags=["t"])
-        Relay(client).run_once()
-        write_new_forms()
-        written = stored_commands()
+@pytest.mark.parametrize("is_before_migrate", [True, False])
+def test_rows_of_every_kind_are_delivered(transactional_db: None, tmp_path: Path, is_before_migrate: bool) -> None:
+    client = client_of(make_tenant())
+    relay = Relay(client)
+    call("sent", "main")
+    relay.run_once()
+    try:
+        if is_before_migrate:
+            call_command("migrate", "orbit_outbox", ITS_LAST_MIGRATION, verbosity=0)
+        run_released_web_process(tmp_path)
+        for condition, mark in RELAY_MARKS.items() if is_before_migrate else ():
+            connection.cursor().execute(
+                f"UPDATE orbit_outbox_outboxcommand SET error_code = '{mark}' WHERE {condition}"
+            )
+    finally:
+        call_command("migrate", "orbit_outbox", verbosity=0)
+    if is_before_migrate:
+        assert set(OutboxCommand.objects.values_list("action", "state", "is_deferred", "error_code")) == {
+            ("SIGNAL", "PENDING", False, ""),
+            ("CANCEL", "PENDING", True, ""),
+            ("SCHEDULE", "PENDING", False, ""),
+            ("ERASE", "DEFERRED", False, ""),
+        }
 
-        run_released_relay(released)
-        assert stored_commands() == written
-        Relay(client).run_once()
-        assert stored_commands() == written
-        assert sum("upgrade the server" in message for message in caplog.messages) == len(written)
-        deployment.upgrade()
-        run_released_relay(released)
-        assert stored_commands() == written
-        Relay(client).run_once()
+    OutboxCommand.objects.filter(action="ERASE").update(next_attempt_at=timezone.now())
+    while relay.catch_up():
+        pass
 
-        assert stored_commands() == []
-        keys = OutboxEntry.objects.values_list("key", flat=True)
-        assert [client.get_task(task_of(key)).state for key in keys] == ["CANCELED"] * 3
-        assert [plan.name for plan in client.list_plans()] == ["h:daily"]
+    assert {key: client.get_task(task_of(key)).state for key in OutboxEntry.objects.values_list("key", flat=True)} == {
+        **dict.fromkeys(["plain", "head"], "READY"),
+        **dict.fromkeys(["behind", "newer"], "SCHEDULED"),
+        **dict.fromkeys(["older", "secret", "sent"], "CANCELED"),
+    }
+    assert [step.name for step in client.task_steps(task_of("plain"))] == ["signal:approved"]
+    assert list(Plan.objects.filter(deleted_at=None).values_list("name", flat=True)) == ["kept"]
+    assert '"secret"' not in OutboxEntry.objects.get(key="secret").request
+    assert not OutboxCommand.objects.exists()

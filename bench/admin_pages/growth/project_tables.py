@@ -16,12 +16,12 @@ from orbit_sdk.contrib.celery.models import UNFINISHED, Delivery, State
 from orbit_sdk.contrib.django import outbox_checks
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.relay.outbox_table import BY_AGE, BY_PRIORITY, OutboxTable
+from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.server.identity import DatabaseGuard
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
 from orbit_sdk.contrib.django.worker.refusals import find_refusals
-from orbit_sdk.shared.outbox.bursts import superseded_columns
+from orbit_sdk.shared.outbox.table import BEFORE_ALL_KEYS, BY_AGE, BY_PRIORITY
 
 TASK = SubmitTask("default", "history", None)
 
@@ -29,8 +29,8 @@ TASK = SubmitTask("default", "history", None)
 def cases() -> Iterator[Case]:
     if not Delivery.objects.filter(queue="history").exists():
         _add_history()
-    table = OutboxTable("default", "")
-    yield Case("The relay's first poll", lambda: OutboxTable("default", "").find_work(1).has_erasures)
+    table = ProjectTable("default", "")
+    yield Case("The relay's first poll", lambda: ProjectTable("default", "").find_work(1).has_erasures)
     yield Case("The relay's poll", lambda: table.find_work(1).has_erasures)
     yield Case("The relay's look ahead", lambda: table.may_have_work_within(1) in (True, False))
     for order in (BY_AGE, BY_PRIORITY):
@@ -62,7 +62,17 @@ def _add_history() -> None:
     with transaction.atomic():
         sent = OutboxEntry(state=OutboxState.SENT, task_id="1" * 32, **entry)
         _add(sent, key="task_id", key_digest="CONCAT(task_id, 'sent')")
-        _add(OutboxEntry(**superseded_columns("1" * 32), **entry), key="task_id", key_digest="CONCAT(task_id, 'gone')")
+        _add(
+            OutboxEntry(
+                state=OutboxState.REFUSED,
+                error_code="CANCELED",
+                superseded_by="1" * 32,
+                fairness_hash=BEFORE_ALL_KEYS,
+                **entry,
+            ),
+            key="task_id",
+            key_digest="CONCAT(task_id, 'gone')",
+        )
         _add(CompletionRecord(origin_time=int(seconds), used_at=timezone.now()), key="task_id")
         failure = Delivery(queue="history", state=State.FAILURE, starts_at=seconds, check_at=seconds)
         _add(failure, reference="task_id", task_id="task_id", id_digest="task_id")

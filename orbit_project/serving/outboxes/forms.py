@@ -15,14 +15,36 @@ import json
 from collections.abc import Mapping
 from typing import Final
 
-from tasks_app.domain.tasks.submission.values import Accepted, Receipt
-from tasks_app.errors import OrbitError
-from tasks_app.instants import parse_rfc3339
+from tasks_app.domain.tasks.submission.outbox_requests import submission_of
+from tasks_app.domain.tasks.submission.submission import Accepted, accept_some
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.wire.strict_json import parse_document
 
 _PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
+
+
+def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> str | None:
+    """Return the ID of the task that has `key`, if it is the same call as `request`. The key must be in use.
+
+    A deploy can change a task's options, so a task that differs only in them counts as the same call.
+    """
+    for form in (*(equivalent_forms(request) or [request]), placeholder_of(request)):
+        try:
+            submission = submission_of(principal, queue_ids, key, form)
+        except InvalidArgument:  # a priority that this namespace does not have
+            continue
+        (outcome,) = accept_some(principal, [submission])
+        if isinstance(outcome, Accepted):
+            return outcome.receipt.task_id
+        for detail in outcome.details:
+            if "different_options" in detail:
+                return str(detail["task_id"])
+        if not isinstance(outcome, IdempotencyConflict | InvalidArgument):
+            raise outcome
+    return None
 
 
 def equivalent_forms(request: str) -> list[str]:
@@ -52,18 +74,6 @@ def placeholder_of(request: str) -> str:
     nodes = parse_document(request).members()
     members = {name: node.raw for name, node in nodes.items() if name not in ("available_at", "debounce")}
     return _object(members | {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_EXPIRES_IN_MS)})
-
-
-def same_call_of(conflict: OrbitError) -> Accepted | None:
-    """Return the task that has the key, if the conflict says that it differs only in its options. Otherwise None.
-
-    A deploy can change a task's options, so such a task still counts as the same call.
-    """
-    for detail in conflict.details:
-        if "different_options" in detail:
-            created_at = parse_rfc3339(detail["created_at"])
-            return Accepted(Receipt(detail["task_id"], detail["queue_id"], created_at, deduplicated=True), task=None)
-    return None
 
 
 def _object(members: Mapping[str, str]) -> str:

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
+from orbit_sdk.shared.outbox.rows import remaining_wait_ms
 from orbit_sdk.shared.tags import tags_of_child
 from orbit_sdk.simulation.rows import QueueRow, TaskRow, is_placeholder_submission
 from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, invalid

@@ -34,6 +34,7 @@ from orbit_sdk.simulation.cancellations import cancel_for_relay, cancel_matching
 from orbit_sdk.simulation.dispatch import start_next, waiting_reason
 from orbit_sdk.simulation.endings import confirm_endings, watch_endings
 from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
+from orbit_sdk.simulation.outbox import OutboxRows
 from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
 from orbit_sdk.simulation.run_now import run_matching_now, run_now
@@ -246,6 +247,8 @@ class _MemoryTransport:
                 serve = self._serve_queues
             elif request.path.startswith("/v1/plans"):
                 serve = self._serve_plans
+            elif route in ("POST /v1/outbox:deliver", "GET /v1/outbox:shared-tasks"):
+                serve = OutboxRows(self._store, self._plans, self._submit, self._resolve).serve
             else:
                 serve = self._serve_tasks
             data = serve(route, row_id, request)
@@ -396,16 +399,14 @@ class _MemoryTransport:
                 return {"deleted": self._plans.delete(document["name"])}
         return None
 
-    def _submit(
-        self, key: str, document: Json, enqueued_at: datetime | None = None, *, from_acceptance: bool = False
-    ) -> Json:
+    def _submit(self, key: str, document: Json, enqueued_at: datetime | None = None, **options: Any) -> Json:
         """Returns the receipt. Raises Refused, with UNAVAILABLE for a simulated unknown commit outcome."""
         if self._faults.unknown_commits and self._is_new_key(key):
             takes_effect = self._faults.unknown_commits.pop(0)
             if takes_effect:
-                self._store.accept("task.submit", key, document, enqueued_at, from_acceptance=from_acceptance)
+                self._store.accept("task.submit", key, document, enqueued_at, **options)
             raise Refused("UNAVAILABLE", "the outcome of the request is unknown")
-        return self._store.accept("task.submit", key, document, enqueued_at, from_acceptance=from_acceptance)
+        return self._store.accept("task.submit", key, document, enqueued_at, **options)
 
     def _is_new_key(self, key: str) -> bool:
         """Whether no submission has been accepted under this idempotency key."""

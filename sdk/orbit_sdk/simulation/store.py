@@ -24,6 +24,7 @@ from orbit_sdk.shared import celery_calls
 from orbit_sdk.shared.call_digests import different_options
 from orbit_sdk.shared.endings import EndingKind
 from orbit_sdk.shared.generated_keys import is_workflow_key
+from orbit_sdk.shared.outbox.rows import Position
 from orbit_sdk.simulation import replays, shared_keys
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.new_tasks import new_task, resubmission_of
@@ -86,6 +87,8 @@ class Store:
         # Bulk cancels also apply to calls that were still in an outbox. Each of these functions says whether one of
         # them covers a new task, given its idempotency key and when it was enqueued.
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
+        # By task ID or by the reference of a schedule: the position in an outbox of its latest call or change.
+        self.positions: dict[str, Position | None] = {}
         # By the ID of a unique task: the reference and the tags of each call that has joined it (`merges.py`).
         self.joined_calls: dict[str, dict[str, tuple[str, ...]]] = {}
         self.withdrawn_calls: set[str] = set()
@@ -161,11 +164,13 @@ class Store:
         from_acceptance: bool = False,
         place: int = 0,
         parent_id: str | None = None,
+        position: Position | None = None,
+        is_tombstone: bool = False,
     ) -> dict[str, Any]:
         """Accept a task, once for each operation and idempotency key, and return its receipt.
 
         `enqueued_at` is when the call entered an outbox. Its delay and its deadline count from then, unless
-        `from_acceptance` is set.
+        `from_acceptance` is set. `position` is its place there, and a tombstone was canceled there.
 
         The other options are for replays. `parent_id` is the parent of the original. `place` is 0 unless the original
         halts its sequence. The replay then takes over that place, and neither a full queue nor a unique key stops it.
@@ -204,7 +209,7 @@ class Store:
         check_ancestors(self.tasks, task)  # This raises Refused if it shares a sequence with an unfinished ancestor.
 
         has_expired = task.is_past_deadline(task.created_at)
-        is_canceled = enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at)
+        is_canceled = is_tombstone or (enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at))
         is_canceled |= document.get("parent_task_id") in self.canceled_trees and not document.get("undo")
         if holder is not None and not is_canceled:  # The call adds no task, and gets the holder's original receipt.
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
@@ -224,7 +229,12 @@ class Store:
         receipt = {**as_json(task, Receipt), "deduplicated": False}
         if is_canceled:
             self.stop(task)
-        elif replaced is not None:
+        elif replaced is None:
+            self.positions[task.task_id] = position
+        elif position is not None and position.precedes(self.positions[replaced.task_id]):
+            self._supersede(task, replaced)  # The call is late.
+        else:
+            self.positions[task.task_id] = position or self.positions[replaced.task_id]
             self._supersede(replaced, task)
         self.records[operation, key] = digest_of(submission), receipt
         return receipt

@@ -1,12 +1,13 @@
 """Reads a task for Django results and App handles alike."""
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from itertools import islice
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import NotFound
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.children import ChildCounts
@@ -47,9 +48,17 @@ class TaskReader:
         return list(islice(self._matching(search), search.limit))
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None]:
-        """The ID of each task that has the tag and can be canceled, with the ID of its parent."""
+        """Map the ID of each cancelable task with the tag to its parent's ID.
+
+        This includes a debounced or unique task that lacks the tag, but does the work of a call that has it. The
+        children of such a task map to None, because a cancel of the tag may spare it and must still reach them.
+        """
         tasks = self.client.list_tasks(tag=tag, states=CANCELABLE, page_size=PAGE_LIMIT_MAX)
-        return {task.task_id: task.parent_task_id for task in tasks}
+        parent_ids = {task.task_id: task.parent_task_id for task in tasks}
+        request = Request("GET", "/v1/outbox:shared-tasks", query=(("tag", tag),))
+        return with_shared_tasks(
+            parent_ids, self.client.call(Call(request, lambda answer: answer.member("task_ids", list[str])))
+        )
 
     def _matching(self, search: TagSearch) -> Iterator[FoundTask]:
         """Yield the matching tasks, newest first. A request can filter by only one handler, so lists are merged."""
@@ -72,3 +81,10 @@ class TaskReader:
         until = before.created_at + _ID_LEAD if isinstance(before, Task) else before
         tasks = self.client.list_tasks(tag=search.tag, handler=handler, states=search.states, created_to=until)
         return (task.task_id for task in tasks if not isinstance(before, Task) or task.task_id < before.task_id)
+
+
+def with_shared_tasks(parent_ids: dict[str, str | None], shared_ids: Iterable[str]) -> dict[str, str | None]:
+    """Add the tasks that calls with a tag share to those that have the tag, for `cancelable_with_tag`."""
+    untagged = dict.fromkeys(task_id for task_id in shared_ids if task_id not in parent_ids)
+    their_children = dict.fromkeys(task_id for task_id, parent_id in parent_ids.items() if parent_id in untagged)
+    return parent_ids | untagged | their_children

@@ -1,7 +1,7 @@
-"""The views through which a relay delivers cancels, and learns which sent outbox entries it can delete.
+"""The views through which a relay delivers the rows of an outbox, and learns which sent entries it can delete.
 
-A project can cancel tasks inside its own transaction. The cancels wait in its outbox, and the relay delivers them in
-batches. The response marks a cancel as `pending` if the relay must send it again, for one of two reasons:
+None of them is part of the public API. Only relays before 2.0 use `OutboxCancel`.
+Its response marks a cancel as `pending` if the relay must send it again, for one of two reasons:
 
 - DEFERRED: the relay has said (`defer`) that more cancels will follow, and this task's end would let other tasks start.
   Those might be tasks that are about to be canceled.
@@ -17,40 +17,110 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app import limits
-from tasks_app.api.description.openapi import Returns, operation
-from tasks_app.api.endpoints import Endpoint, reason_of
-from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
+from tasks_app.api.description.openapi import Parameter, Returns, add_components, operation
+from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.views.task_views import TaskEndpoint
+from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery
+from tasks_app.domain.tasks.cancels import merged_calls
+from tasks_app.domain.tasks.controls.relayed_cancels import MEMBERS, cancel_for_relay, read_request
+from tasks_app.domain.tasks.queries import reads
 from tasks_app.domain.tasks.workflows.children import flows_among
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.upkeep.retention import generated_keys
 from tasks_app.errors import InvalidArgument
-from tasks_app.shared.outbox.bulk_cancels import UNFINISHED, CancelAnswer
 from tasks_app.shared.outbox.commands import CANCELS_MAX
-from tasks_app.shared.outbox.due_commands import DEFERRED
 from tasks_app.shared.outbox.pruning import KEYS_MAX
-from tasks_app.shared.outbox.tree_cancels import SCOPES, CancelRequest
+from tasks_app.shared.outbox.rows import BODY_BYTES_MAX, Answer, Status
+from tasks_app.shared.outbox.tree_cancels import CancelAnswer
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import Fields, read_object, read_string
-from tasks_app.wire.json_schema import INTEGER, STRING, array_of, described, nullable, one_of, ref, response_object
-from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.json_fields import read_object, read_string
+from tasks_app.wire.json_schema import (
+    BOOLEAN,
+    INTEGER,
+    STRING,
+    array_of,
+    described,
+    nullable,
+    one_of,
+    ref,
+    request_object,
+    response_object,
+)
 
 _RELEASE: Final = response_object(
     days=described(nullable(INTEGER), "How long succeeded tasks are kept. Null if they have no period of their own."),
     keys=array_of(STRING),
 )
-_CANCEL_MEMBERS: Final = ("reason", "scope", "defer", "require_unfinished", "calls", "tags")
 _CANCEL: Final = response_object(
     ["pending", "refusal_code"],
     task_id=ref("Id"),
     refusal=described(nullable(STRING), "Why the cancel, or a part of it, was refused."),
     refusal_code=described(STRING, "PERMISSION_DENIED if only descendants outside the scope were left out."),
-    pending=described(one_of([DEFERRED, UNFINISHED]), "Present if the cancel has to be sent again."),
+    pending=described(one_of(["DEFERRED", "UNFINISHED"]), "Present if the cancel has to be sent again."),
 )
+_ANSWER: Final = response_object(
+    Answer._fields[1:],
+    status=one_of([status.value for status in Status]),
+    task_id=ref("Id"),
+    code=STRING,
+    message=STRING,
+    retry_after_ms=INTEGER,
+    queue_is_deleted=BOOLEAN,
+)
+_ROWS: Final = described(array_of({"type": "object"}), "See `orbit_sdk.shared.outbox.rows`.")
+add_components(
+    {"OutboxRows": request_object(["outbox", "sent_at", "rows"], outbox=ref("Id"), sent_at=INTEGER, rows=_ROWS)},
+    {"OutboxRows": {"outbox": "1" * 32, "sent_at": 0, "rows": [{"kind": "CANCEL", "task_id": "1" * 32}]}},
+)
+
+
+class OutboxDeliver(TaskEndpoint):
+    @operation(
+        "deliver_outbox_rows",
+        public=False,
+        action=Action.TASKS_SUBMIT,
+        summary="Deliver the rows of an outbox",
+        body="OutboxRows",
+        body_bytes_max=BODY_BYTES_MAX,
+        body_depth_max=BODY_DEPTH_MAX,
+        responses={200: Returns(response_object(answers=array_of(_ANSWER)), "One answer for each row, in order.")},
+        reads_credential=True,
+    )
+    def post(self, request: Request) -> HttpResponse:
+        with self.batch_budget() as is_over:
+            answers = Delivery(self.principal, self.actor, self.document, is_over, self._current_principal).answers()
+        if self._principal_is_cached and not any(answer.status == Status.DONE for answer in answers):
+            self.authorize()  # If the credential is the cause, the relay must not take the refusals as final.
+        members = [{name: value for name, value in answer._asdict().items() if value} for answer in answers]
+        return self.respond({"answers": members})
+
+    def _current_principal(self) -> Principal:
+        if self._principal_is_cached:
+            self.authorize()
+        return self.principal
+
+
+class OutboxSharedTasks(Endpoint):
+    @operation(
+        "list_shared_tasks",
+        public=False,
+        action=Action.TASKS_READ,
+        summary="List the unfinished debounced and unique tasks that do the work of a call with a tag",
+        parameters=[Parameter("tag", ref("Name"), required=True, example="order-7")],
+        responses={200: Returns(response_object(task_ids=array_of(ref("Id"))), "Those in scope.")},
+    )
+    def get(self, request: Request) -> HttpResponse:
+        tag = self.query.name("tag")
+        if tag is None:
+            raise InvalidArgument.field("tag", "is required")
+        tasks = reads.summaries(merged_calls.tasks_wanted_with_tag(self.principal.namespace_id, tag))
+        return self.respond({"task_ids": [task.task_id for task in tasks if self.principal.in_scope(task.queue_id)]})
 
 
 class OutboxCancel(Endpoint):
     @operation(
         "deliver_outbox_cancels",
+        public=False,
         action=Action.TASKS_CANCEL,
         summary="Cancel tasks by ID, whatever their revisions",
         description=(
@@ -62,8 +132,8 @@ class OutboxCancel(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         nodes = self.fields().required_elements("tasks", at_least=1, at_most=CANCELS_MAX)
-        tasks = [read_object(node, required=["task_id"], optional=_CANCEL_MEMBERS) for node in nodes]
-        requests = {task.required_identity("task_id"): _request(task) for task in tasks}
+        tasks = [read_object(node, required=["task_id"], optional=MEMBERS) for node in nodes]
+        requests = {task.required_identity("task_id"): read_request(task) for task in tasks}
         without_scope = [task.required_identity("task_id") for task in tasks if task.string("scope") is None]
         # `scope` says whether a cancel covers the task's descendants. A *flow* is a task that only coordinates its
         # children, and canceling it always cancels them too. Without a scope, a flow is skipped here, and gets no item
@@ -72,25 +142,6 @@ class OutboxCancel(Endpoint):
             del requests[task_id]
         answers = cancel_for_relay(self.principal, requests, self.actor)
         return self.respond({"items": [_item(task_id, answer) for task_id, answer in answers.items()]})
-
-
-def _request(task: Fields) -> CancelRequest:
-    """Parses one cancel. Its scope defaults to the task alone, but a cancel with `defer` must name one."""
-    scope, defer = task.string("scope"), bool(task.boolean("defer"))
-    needs_valid_scope = scope is not None or defer
-    if needs_valid_scope and scope not in SCOPES:
-        raise InvalidArgument.field("scope", f"must be one of {', '.join(SCOPES)}")
-    require_unfinished = bool(task.boolean("require_unfinished"))
-    calls, tags = _names(task, "calls"), _names(task, "tags")
-    return CancelRequest(reason_of(task), scope or "TASK", defer, require_unfinished, calls, tags)
-
-
-def _names(task: Fields, member: str) -> tuple[str, ...]:
-    names = tuple(read_string(node) for node in task.elements(member, at_least=1, at_most=CANCELS_MAX) or ())
-    for name in names:
-        if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
-            raise InvalidArgument.field(task.path(member), reason)
-    return names
 
 
 def _item(task_id: str, answer: CancelAnswer) -> dict[str, str | None]:
@@ -102,6 +153,7 @@ def _item(task_id: str, answer: CancelAnswer) -> dict[str, str | None]:
 class OutboxRelease(Endpoint):
     @operation(
         "release_outbox_keys",
+        public=False,
         action=Action.TASKS_SUBMIT,
         summary="Release the idempotency keys of sent outbox entries",
         description="Of the keys that it returns, Orbit deletes those that the SDK generated. Never submit them again.",

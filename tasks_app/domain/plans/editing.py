@@ -8,7 +8,7 @@ Before an edit, the fire times that are already due submit their tasks, so that 
 """
 
 import json
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
@@ -54,10 +54,12 @@ def set_by_name(
     *,
     actor: Actor,
     own_options: Collection[str] | None = None,
+    first: Callable[[Tx], None] = lambda tx: None,
 ) -> Plan:
     """Creates the plan, or replaces its definition and keeps its pause. Idempotent.
 
-    `own_options` names the members of its task that do not follow the code (see `refreshing.py`).
+    `own_options` names the members of its task that do not follow the code (see `refreshing.py`). `first` runs in the
+    transaction before any lock, and prevents the change if it raises.
 
     Raises what `plans.create` raises, except AlreadyExists, and FailedPrecondition for a plan that is declared in code.
     """
@@ -65,6 +67,7 @@ def set_by_name(
 
     def run(tx: Tx) -> Plan:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        first(tx)
         check_definition(definition, caller.policy)
         max_plans = plans.lock_max_plans(caller.namespace_id)
         plans.require_queue(caller, definition)

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 from django.conf import settings
@@ -12,16 +13,21 @@ from orbit_project.config.database_urls import DatabaseUrl
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.serving.outboxes import relay as node_relay
 from orbit_project.serving.outboxes.relay import Outbox
-from orbit_sdk import SubmitTask
+from orbit_sdk import OrbitClient, SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.relay import relay
+from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
+from orbit_sdk.encoding.wire import Response
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.models import Namespace
+from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import make_tenant
 
 SendBatch = Callable[[], object]
 QUEUE_LIMIT = 2
+# How 1.10.0 marks a debounced entry that a newer one has replaced.
+SUPERSEDED = {"state": "REFUSED", "error_code": "CANCELED", "superseded_by": "1" * 32, "fairness_hash": -1}
 
 
 def collected_database() -> DatabaseUrl:
@@ -42,6 +48,44 @@ def send(request: pytest.FixtureRequest, transactional_db: None) -> SendBatch:
     namespace = Namespace.objects.select_related("application").get(namespace_id=tenant.namespace_id)
     place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())
     return node_relay.Outbox(place).send
+
+
+class InProcess:
+    """A transport to the server's views."""
+
+    def __init__(self, tenant):
+        self._caller = Caller(tenant.token)
+
+    def send(self, request, *, timeout):
+        headers = {**request.headers, "Authorization": f"Bearer {self._caller.token}"}
+        got = self._caller.client.generic(
+            request.method,
+            f"{request.path}?{urlencode(request.query)}",
+            request.body or b"",
+            "application/json",
+            headers=headers,
+        )
+        return Response(got.status_code, {name.lower(): value for name, value in got.items()}, got.content)
+
+
+def client_of(tenant):
+    return OrbitClient("http://127.0.0.1", tenant.token, queues={"main": tenant.queue_id}, transport=InProcess(tenant))
+
+
+def intercept(monkeypatch: pytest.MonkeyPatch, instead: Callable[..., Any]) -> None:
+    """Replace every relay's requests by `instead(rows, send)`, where `send()` makes the real request."""
+    for kind in (RemoteOrbit, node_relay._ThisServer):
+
+        def request(orbit: Any, outbox_id: str, rows: Any, real: Any = kind._request) -> Any:
+            return instead(rows, lambda: real(orbit, outbox_id, rows))
+
+        monkeypatch.setattr(kind, "_request", request)
+
+
+def set_constant(monkeypatch: pytest.MonkeyPatch, name: str, value: object) -> None:
+    """Set a constant of `shared.outbox`, which the SDK and the server import under different names."""
+    for package in ("orbit_sdk", "tasks_app"):
+        monkeypatch.setattr(f"{package}.shared.outbox.{name}", value)
 
 
 def outcomes() -> dict[str, tuple[str, str]]:

@@ -99,6 +99,8 @@ CASES = [
             "/v1/failures:confirm": {"task_ids": [ABSENT]},
         }.items()
     ),
+    Case("POST", "/v1/outbox:deliver", Action.TASKS_SUBMIT, 200, {"outbox": ABSENT, "sent_at": 0, "rows": [{}]}),
+    Case("GET", "/v1/outbox:shared-tasks?tag=t", Action.TASKS_READ, 200),
     Case("POST", "/v1/outbox:release", Action.TASKS_SUBMIT, 200, {"keys": ["k", "键"]}),
     Case("POST", "/v1/alerts:claim", Action.TASKS_READ, 200, further_actions=(Action.WORKERS_CONSUME,)),
     Case("POST", f"/v1/alerts/{ABSENT}:confirm", Action.TASKS_READ, 200, further_actions=(Action.WORKERS_CONSUME,)),
@@ -143,7 +145,7 @@ def test_every_view_of_the_api_is_an_endpoint_and_every_method_of_it_is_declared
 
 
 def test_every_operation_of_this_app_is_in_the_table_with_its_action():
-    table = {(case.method, resolve(case.path.format(**NOTHING)).route, case.action) for case in CASES}
+    table = {(case.method, resolve(case.path.format(**NOTHING).partition("?")[0]).route, case.action) for case in CASES}
     assert table == operations("tasks_app")
 
 
@@ -303,7 +305,7 @@ def test_a_malformed_id_in_a_path_is_400(case: Case, caller: Caller):
 @with_a_body
 def test_of_the_rules_that_a_request_breaks_the_first_is_reported(case: Case, caller: Caller, tenant: Tenant):
     """Each request breaks one rule and all that are checked after it."""
-    limit = BATCH_BODY_BYTES_MAX if case.path.endswith(":batch") else BODY_BYTES_MAX
+    limit = BATCH_BODY_BYTES_MAX if case.path.endswith((":batch", ":deliver")) else BODY_BYTES_MAX
     malformed = dict.fromkeys(NOTHING, "x")
 
     def send(sender: Caller, length: int, case: Case = case) -> Answer:

@@ -85,6 +85,10 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         return Request("POST", f"/v1/tasks/{f.id_of(offer)}:{action}", seen)
 
     listed = {"task_id": f.id_of(unknown), "revision": str(f.row(unknown).revision)}
+    rows = [
+        {"kind": "SIGNAL", "task_id": f.id_of(running), "name": "relayed", "payload": None},
+        {"kind": "CANCEL", "task_id": f.id_of(running)},
+    ]
     return [
         *(Request("GET", tasks + part) for part in ("", "/events", "/steps", "/logs")),
         *(Request("GET", f"/v1/tasks/{f.id_of(unknown)}{part}") for part in ("", "/attempts", "/child-counts")),
@@ -110,6 +114,8 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", "/v1/endings:confirm", {"ending_ids": ["0" * 32]}),
         Request("POST", "/v1/failures:watch", {"handlers": ["h"]}),
         Request("POST", "/v1/failures:confirm", {"task_ids": ["0" * 32]}),
+        Request("POST", "/v1/outbox:deliver", {"outbox": "0" * 32, "sent_at": 0, "rows": rows}),
+        Request("GET", "/v1/outbox:shared-tasks?tag=t"),
         Request("POST", "/v1/outbox:release", {"keys": ["k"]}),
         # The open step makes this skip the task, which is left for the next request.
         Request("POST", "/v1/tasks:reconcile", {"tasks": [listed], "decision": "SUCCEEDED", "reason": "checked"}),
@@ -247,6 +253,9 @@ def test_no_operation_on_another_queue_changes_or_names_anything(tenant: Tenant,
         if request.path == "/v1/tasks:reconcile":  # Its result repeats the ID that the caller sent.
             assert [task["code"] for task in answer.data["skipped"]] == ["PERMISSION_DENIED"]
             assert {one for one in foreign if one in text_of(answer)} == {request.body["tasks"][0]["task_id"]}
+            continue
+        if request.path == "/v1/outbox:deliver":
+            assert [row["code"] for row in answer.data["answers"]] == ["PERMISSION_DENIED"] * 2
             continue
         if request.path.startswith(("/v1/endings:", "/v1/failures:")):
             assert list(answer.data.values()) == ([[]] if request.path.endswith(":watch") else [])

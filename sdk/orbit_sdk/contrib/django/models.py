@@ -2,34 +2,29 @@
 
 The outbox stores submissions, cancels and signals, which are committed together with the project's own data. A *relay*
 sends them to Orbit afterwards. The other tables are the bookkeeping of the project's workers.
-
-The state REFUSED is not only for entries that Orbit has refused. An entry also gets it, with one of the error codes
-below, if it is canceled before it is sent, or *superseded*: replaced by a newer call of its debounce group.
 """
 
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TypeAlias
+from typing import Any, Self, TypeAlias
 
 from django.db import models
+
+from orbit_sdk.shared.outbox import old_rows
+from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
 
 # Without a settings module mypy cannot infer the types of fields.
 Text: TypeAlias = "models.Field[str, str]"
 OptionalText: TypeAlias = "models.Field[str | None, str | None]"
 Timestamp: TypeAlias = "models.Field[datetime, datetime]"
 
-# Error codes of an entry that was canceled before it was sent. Such an entry has no state of its own, and is stored as
-# REFUSED, which relays skip.
-CANCELING = "CANCELING"  # A relay may have sent the entry already. Delivering the cancel command will show that.
-CANCELED = "CANCELED"  # Orbit does not have the task. A superseded entry has this code too.
-CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whether Orbit has the task.
-
 
 class OutboxState(models.TextChoices):
     """An entry is PENDING until its outcome is known.
 
-    A REFUSED entry becomes PENDING again if someone resends it.
+    A REFUSED entry becomes PENDING again if someone resends or cancels it. A cancel is not a state: the entry gets
+    `canceled_at`, and is then sent as a tombstone, which Orbit cancels on arrival.
     """
 
     PENDING = "PENDING", "Pending"
@@ -69,6 +64,7 @@ class OutboxEntry(models.Model):
     burst: OptionalText = models.CharField(
         max_length=32, null=True, blank=True, help_text="a digest of the queue, the handler and the debounce key"
     )
+    # Only releases before 2.0 replace a call in the outbox. Such an entry is REFUSED, and is deleted after 30 days.
     superseded_by: OptionalText = models.CharField(
         max_length=32, null=True, blank=True, help_text="the reference of the entry that replaced this unsent one"
     )
@@ -77,6 +73,12 @@ class OutboxEntry(models.Model):
     )
     is_refusal_reported: models.BooleanField[bool | None, bool | None] = models.BooleanField(
         null=True, blank=True, help_text="true if on_failure was enqueued and nobody has resent it since"
+    )
+    canceled_at: models.Field[datetime | None, datetime | None] = models.DateTimeField(
+        null=True, blank=True, help_text="when it was canceled, if it was unsent then"
+    )
+    position: models.BigIntegerField[int | None, int | None] = models.BigIntegerField(
+        null=True, blank=True, help_text="its order among calls; NULL for the ID"
     )
 
     objects: models.Manager[OutboxEntry] = models.Manager()
@@ -114,6 +116,18 @@ class OutboxEntry(models.Model):
     def __str__(self) -> str:
         return f"{self.key} ({self.state})"
 
+    @classmethod
+    def from_db(cls, *args: Any, **kwargs: Any) -> Self:
+        entry: Self = super().from_db(*args, **kwargs)
+        old_rows.convert_read_entry(entry.__dict__)
+        return entry
+
+    @property
+    def has_ended_canceled(self) -> bool:
+        """Whether it was canceled or superseded, and Orbit has no task for it and will get none."""
+        was_canceled = self.canceled_at is not None and self.error_code != CANCEL_REFUSED
+        return self.state == OutboxState.REFUSED and (was_canceled or self.superseded_by is not None)
+
 
 class OutboxTag(models.Model):
     """One tag of an entry, so that a call can be found before it has reached Orbit."""
@@ -142,15 +156,18 @@ class OutboxPlace(models.Model):
 
 
 class OutboxCommand(models.Model):
-    """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row.
-
-    The table also holds changes of schedules, and *erasures*: reminders to erase a sensitive entry's arguments once its
-    task has ended. Both wait in the state DEFERRED, apart from the cancels and signals.
-    """
+    """Something that a relay still has to do, or that Orbit refused. The row is deleted when it is done."""
 
     class Action(models.TextChoices):
         CANCEL = "CANCEL", "Cancel"
         SIGNAL = "SIGNAL", "Signal"
+        SCHEDULE = "SCHEDULE", "Schedule"  # sets or deletes one
+        ERASE = "ERASE", "Erase"  # the arguments of a sensitive entry
+
+    class State(models.TextChoices):
+        PENDING = "PENDING", "Pending"
+        REFUSED = "REFUSED", "Refused"
+        DEFERRED = "DEFERRED", "Deferred"  # An erasure waits for its task's end.
 
     reference: Text = models.CharField(max_length=32, db_index=True, help_text="the ID of the result")
     # Not a foreign key, because a command can outlive its entry.
@@ -160,12 +177,10 @@ class OutboxCommand(models.Model):
     destination: Text = models.CharField(
         max_length=100, blank=True, default="", help_text="the alias in TASKS; empty for the main one"
     )
-    action: Text = models.CharField(max_length=8, choices=Action.choices, help_text="CANCEL or SIGNAL")
+    action: Text = models.CharField(max_length=8, choices=Action.choices)
     name: Text = models.CharField(max_length=128, blank=True, default="", help_text="the name of the signal")
     payload: Text = models.TextField(help_text="the signal's payload or the reason for the cancel, as JSON")
-    state: Text = models.CharField(
-        max_length=8, choices=OutboxState.choices, default=OutboxState.PENDING, help_text="PENDING or REFUSED"
-    )
+    state: Text = models.CharField(max_length=8, choices=State.choices, default=State.PENDING)
     attempts: models.PositiveIntegerField[int, int] = models.PositiveIntegerField(
         default=0, help_text="failed attempts to deliver it"
     )
@@ -173,11 +188,25 @@ class OutboxCommand(models.Model):
     error_code: Text = models.CharField(max_length=64, blank=True, default="", help_text="the last refusal")
     error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
     created_at: Timestamp = models.DateTimeField(help_text="when it was requested")
+    is_deferred: models.BooleanField[bool, bool] = models.BooleanField(
+        default=False, db_default=False, help_text="it follows the rest of its transaction"
+    )
 
     objects: models.Manager[OutboxCommand] = models.Manager()
 
     class Meta:
-        indexes = [models.Index(fields=["state", "destination", "next_attempt_at"], name="orbit_command_due")]
+        indexes = [
+            models.Index(
+                fields=["state", "destination", "next_attempt_at", "is_deferred", "id"], name="orbit_command_due"
+            )
+        ]
+        constraints = [
+            models.CheckConstraint(
+                name="orbit_command_state_fits_action",
+                condition=models.Q(state__in=["PENDING", "REFUSED"], action__in=["CANCEL", "SIGNAL", "SCHEDULE"])
+                | models.Q(state="DEFERRED", action__in=["ERASE", "SCHEDULE"]),  # See `old_rows` for the latter.
+            )
+        ]
 
     def __str__(self) -> str:
         return f"{self.action} {self.reference} ({self.state})"

@@ -5,23 +5,19 @@ with the task that is about to be canceled, or add it to that task's debounce gr
 
 The outbox has no column for the unique key, so the relay cannot compare keys. A call therefore waits for the earlier
 cancels of all unique and debounced tasks in its queue.
-
-`Sequences.choose` passes each batch through `CancelWaits.sendable`. That calls the relay's `Table.behind_cancels`,
-which runs the query of `behind_cancels_statement`.
 """
 
 from collections.abc import Sequence
-from typing import Generic
 
-from .bursts import HOLD_SECONDS  # the length of a postponement
 from .key_rotation import FIRST_WITH_QUEUE, KEY_BITS
-from .table import EntryT, Table
+from .statements import COMMAND_TABLE, ENTRY_TABLE, id_list
+from .table import Entry, OutboxTable
 
-_ENTRIES = "orbit_outbox_outboxentry"
+HOLD_SECONDS = 1.0  # for how long a relay postpones an entry that has to wait for something else
 _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a call wait without need.
 
 
-class CancelWaits(Generic[EntryT]):
+class CancelWaits:
     """The entries of a relay's batches that wait for cancels.
 
     A relay handles one batch in each round. A waiting entry stays due for one round, in which the cancels are usually
@@ -29,7 +25,7 @@ class CancelWaits(Generic[EntryT]):
     progress. If a cancel is itself postponed, it is not delivered in this round, so the entry is postponed at once.
     """
 
-    def __init__(self, table: Table[EntryT]) -> None:
+    def __init__(self, table: OutboxTable) -> None:
         self._table = table
         self._waiting: set[int] = set()  # the IDs of the entries that wait in the current batch
         self._waited: set[int] = set()  # the IDs of those that waited in the previous batch
@@ -38,31 +34,26 @@ class CancelWaits(Generic[EntryT]):
         """Start a new batch, and remember which entries waited in the previous one."""
         self._waited, self._waiting = self._waiting, set()
 
-    def must_hold(self, entry_id: int) -> bool:
-        """Note that an entry waits for a due cancel. Return whether to postpone it: it waited in the last batch too."""
-        self._waiting.add(entry_id)
-        return entry_id in self._waited
-
-    def sendable(self, batch: Sequence[EntryT]) -> list[EntryT]:
+    def sendable(self, batch: Sequence[Entry]) -> list[Entry]:
         """Return the entries that no cancel precedes.
 
         The cancels are read after the batch, so that they include those that were committed together with an entry.
         """
         # `burst` identifies an entry's debounce group, and is None without a debounce.
-        unique_or_debounced = [entry.id for entry in batch if entry.burst is not None or _UNIQUE in entry.request]
+        calls = [entry for entry in batch if not entry.is_canceled]
+        unique_or_debounced = [entry.id for entry in calls if entry.burst is not None or _UNIQUE in entry.request]
+        if not unique_or_debounced:
+            return list(batch)
+        statement = _behind_cancels_statement(self._table.by_index("PRIMARY"), unique_or_debounced)
         # By the ID of each entry that must wait: whether one of its cancels is itself postponed.
-        cancel_postponed_by_id = dict(self._table.behind_cancels(unique_or_debounced)) if unique_or_debounced else {}
-        to_postpone = []
-        for entry_id, cancel_is_postponed in cancel_postponed_by_id.items():
-            if cancel_is_postponed or self.must_hold(entry_id):
-                to_postpone.append(entry_id)
-        if to_postpone:
-            later = self._table.timestamp(seconds=HOLD_SECONDS)
-            self._table.update_pending({entry_id: {"next_attempt_at": later} for entry_id in to_postpone})
+        cancel_postponed_by_id = dict(self._table.execute(statement, self._table.timestamp(), self._table.destination))
+        self._waiting |= {entry_id for entry_id, is_postponed in cancel_postponed_by_id.items() if not is_postponed}
+        held = cancel_postponed_by_id.keys() - (self._waiting - self._waited)
+        self._table.postpone(dict.fromkeys(held, self._table.timestamp(seconds=HOLD_SECONDS)))
         return [entry for entry in batch if entry.id not in cancel_postponed_by_id]
 
 
-def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
+def _behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     """Return a query for those of the entries `ids` that were written at or after a pending cancel in their queue.
 
     Each row has an entry's ID, and whether one of those cancels is postponed. The parameters are the current time and
@@ -77,12 +68,12 @@ def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     cancels = (
         f"SELECT {queue} AS queue_hash, CASE WHEN c.next_attempt_at > %s THEN 1 ELSE 0 END AS is_postponed,"
         " MIN(c.created_at) AS requested_at"
-        f" FROM orbit_outbox_outboxcommand c LEFT JOIN {entries_by_id} ON {_ENTRIES}.id = c.entry_id"
+        f" FROM {COMMAND_TABLE} c LEFT JOIN {entries_by_id} ON {ENTRY_TABLE}.id = c.entry_id"
         " WHERE c.state = 'PENDING' AND c.destination = %s AND c.action = 'CANCEL'"
         f" AND (request IS NULL OR burst IS NOT NULL OR request LIKE '%%{_UNIQUE}%%') GROUP BY 1, 2"
     )
     return (
         f"SELECT id, MAX(is_postponed) FROM {entries_by_id} JOIN ({cancels}) cancels"
         f" ON requested_at <= created_at AND COALESCE(queue_hash = {queue}, TRUE)"
-        f" WHERE id IN ({', '.join(f'{entry_id:d}' for entry_id in ids)}) GROUP BY id"
+        f" WHERE id IN ({id_list(ids)}) GROUP BY id"
     )

@@ -1,206 +1,297 @@
-"""Delivers the cancels and signals that are stored next to the outbox.
+"""Delivers the *commands* that are stored next to the entries: cancels, signals and changes of schedules.
 
-The commands of one task are delivered in the order in which they were written, after the task's entry. Each is
-idempotent, so several relays can deliver the same one.
+The commands of one task or schedule share a `reference`. They are delivered in the order in which they were written,
+after the task's entry. Each is idempotent, so several relays can deliver the same one.
 
-A cancel stops relays from sending an unsent entry. But a relay's request with that entry may be in flight, or have been
-accepted without a response. To decide that race, the relay submits a placeholder under the entry's idempotency key: the
-same task, with a start window that no worker can meet. If Orbit accepts it, the key is taken and the original can
-never be accepted. If it conflicts, Orbit has the original. Either way there is now one task to cancel.
+The commands of one transaction form a *group*, and have the same `next_attempt_at`. A request takes one *page* of due
+commands. A large group can fill many pages, and must not delay a single cancel or signal that follows it. So if the
+first page is full, the round also takes a page of later groups, and delivers that page first.
 
-A canceled, unsent entry has the state REFUSED, and its `error_code` shows how far this has come:
-
-- CANCELING: no placeholder has taken the key yet. Once the key is known to have a task, the entry becomes SENT.
-- CANCELED: Orbit does not have the task, and will not get it.
-- CANCEL_REFUSED: the relay was not permitted to submit the placeholder, so Orbit may have the task.
+Ending a task can let another start, which a later page was to cancel. A group that continues beyond the page is the
+*cut group*, and Orbit may *defer* its cancels. They are sent again at the end of their group
+(docs/internals/decisions/cancels.md).
 """
 
-from abc import ABC, abstractmethod
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+import json
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from typing import NamedTuple
 
-from . import too_old
+from . import old_rows, statements, too_old, tree_cancels
 from .characters import with_storable_text
-from .erasures import Database
-from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
-from .tree_cancels import CancelRequest, request_of, unknown_part
+from .orbit import Orbit
+from .rows import BODY_BYTES_MAX, CANCEL_REFUSED, ROW_BYTES, Answer, Row, Status
+from .statements import COMMAND_TABLE, id_list
+from .table import IS_DELIVERABLE, Entry, OutboxTable
 
-COMMANDS_PER_ROUND = 32  # limits the commands that a round delivers one by one
-CANCELS_MAX = 200  # the most cancels that are delivered in one request
-# The condition for an entry that was canceled unsent, and whose key no placeholder has taken yet.
-IS_CANCELING = "state = 'REFUSED' AND error_code = 'CANCELING'"
-_PENDING = "reference = %s AND state = 'PENDING' AND destination = %s"
-
-TaskT = TypeVar("TaskT")
+CANCELS_MAX = 200  # the most commands in one request
+COMMANDS_PER_ROUND = 32  # of these, the most that are not cancels, because each takes a transaction of its own
 
 
 class Command(NamedTuple):
-    """A row of the command table: a cancel or a signal for the task with this `reference`."""
-
     id: int
     reference: str
     entry_id: int | None  # the task's outbox entry, if it has one
-    action: str  # CANCEL or SIGNAL, unless a later release has written the row
-    name: str  # the signal's name
-    payload: str  # JSON: the signal's payload, or the cancel's reason and scope
+    action: str  # CANCEL, SIGNAL or SCHEDULE, unless a later release has written the row
+    name: str  # of the signal or the schedule
+    payload: str  # JSON: the signal's payload, the cancel's reason and scope, or the schedule's change
     attempts: int
+    created_at: datetime
 
-    @property
-    def unknown_part(self) -> str | None:
-        """The action, or the part of a cancel's payload, that only a later release knows. None if all is known."""
-        if self.action == "CANCEL":
-            return unknown_part(self.payload)
-        return None if self.action == "SIGNAL" else self.action
-
-    @property
-    def is_known_cancel(self) -> bool:
-        """Whether this is a cancel in a form that this release can deliver."""
-        return self.action == "CANCEL" and self.unknown_part is None
+    def __str__(self) -> str:
+        if self.action == "SCHEDULE":
+            return f"change of the schedule {self.name}"
+        what = f"signal {self.name!r}" if self.action == "SIGNAL" else self.action.lower()
+        return f"{what} for the task {self.reference}"
 
 
-class Delivery(ABC, Generic[TaskT]):
-    """Delivers single commands of one database and destination.
+class _Due(NamedTuple):
+    """A task or a schedule that has commands to deliver."""
 
-    Each relay's subclass supplies the calls to Orbit and the classes of their errors. `TaskT` is what its cancel
-    returns.
-    """
+    reference: str
+    group: datetime  # as the database driver returns it
+    is_deferred: bool
 
-    key_conflict: ClassVar[type[Exception]]  # Orbit's error if another request has used the idempotency key
-    # The errors for a placeholder which show that the key is free, and that Orbit would refuse the original too.
-    unacceptable: ClassVar[tuple[type[Exception], ...]]
-    permission_denied: ClassVar[Any]  # an exception class whose instances have a `message`
 
-    def __init__(self, database: Database, destination: str) -> None:
-        self._database = database
-        self._destination = destination
+class _Page(NamedTuple):
+    references: list[_Due]  # in the order in which their commands became due
+    cut_group: datetime | None  # the group that may have more commands than are on the page
 
-    def pending(self, reference: str) -> list[Command]:
-        """Read a task's pending commands, oldest first."""
-        statement = f"SELECT {', '.join(Command._fields)} FROM {COMMAND_TABLE} WHERE {_PENDING} ORDER BY id"
-        return [Command._make(row) for row in self._database.execute(statement, reference, self._destination)]
 
-    def send(self, command: Command) -> TaskT | None:
-        """Deliver one command and delete it. For a cancel, return what `_cancel` does. Raises Orbit's errors."""
-        if command.unknown_part is not None:
-            raise self._unknown_field(command.unknown_part)
-        task_id = self._task_id(command)
-        task = None
+class _Item(NamedTuple):
+    """A command in a request."""
+
+    command: Command
+    due: _Due
+    row: Row
+    is_of_tombstone: bool
+
+
+class _EntryState(NamedTuple):
+    state: str
+    task_id: str
+    is_canceled: bool
+    is_old_cancel: bool
+    error_code: str
+    error_message: str
+
+
+class Commands:
+    """`send_tombstones` sends the canceled entries with the given IDs."""
+
+    def __init__(self, table: OutboxTable, orbit: Orbit, send_tombstones: Callable[[Sequence[int]], None]) -> None:
+        self._table = table
+        self._orbit = orbit
+        self._send_tombstones = send_tombstones
+        self._statuses: Counter[str] = Counter()
+
+    def deliver_due(self) -> Counter[str]:
+        """Deliver some of what is due, and count the statuses of the commands."""
+        self._statuses = Counter()
+        for page in self._due_pages():
+            if not self._orbit.is_unreachable:
+                self._deliver(self._items_of(page))
+        return self._statuses
+
+    def reasons_of(self, entries: Sequence[Entry]) -> dict[int | None, str | None]:
+        """Return the reason of each canceled entry's first cancel, by the entry's ID."""
+        pending = self._pending([entry.reference for entry in entries]).values()
+        cancels = [command for commands in pending for command in commands if command.action == "CANCEL"]
+        return {cancel.entry_id: tree_cancels.reason_in(cancel.payload) for cancel in reversed(cancels)}
+
+    def _due_pages(self) -> list[_Page]:
+        """Return the pages of this round, in the order in which to deliver them."""
+        first = self._page(after=None)
+        large_group = first.cut_group
+        while large_group is not None:
+            later = self._page(after=large_group)
+            is_filled_by_one_group = later.cut_group is not None and later.references[0].group == later.cut_group
+            if not is_filled_by_one_group:
+                return [later, first]
+            large_group = later.cut_group  # That group is large too, so skip it as well.
+        return [first]
+
+    def _page(self, *, after: datetime | None) -> _Page:
+        """Read the first due commands of the groups that follow the group `after`, or of all groups if it is None."""
+        # With the index, a page has a group's oldest commands. MariaDB could instead sort them all, into any order.
+        source = f"{self._table.by_index('orbit_command_due', COMMAND_TABLE)} WHERE {IS_DELIVERABLE}"
+        values = [self._table.destination, self._table.timestamp()]
+        if after is not None:
+            source += " AND next_attempt_at > %s"
+            values.append(after)
+        order = "next_attempt_at, is_deferred, id"
+        rows = self._table.execute(
+            f"SELECT {order}, reference FROM {source} ORDER BY {order} LIMIT {CANCELS_MAX}", *values
+        )
+        references: dict[str, _Due] = {}
+        for group, is_deferred, _, reference in rows:
+            references.setdefault(reference, _Due(reference, group, bool(is_deferred)))
+        return _Page(list(references.values()), cut_group=rows[-1][0] if len(rows) == CANCELS_MAX else None)
+
+    def _pending(self, references: Sequence[str]) -> dict[str, list[Command]]:
+        """Read the pending commands that have these references, oldest first."""
+        if not references:
+            return {}
+        # The state is selected instead of filtered on. With a condition on it, stale statistics could make the database
+        # read every pending command.
+        columns = f"state = 'PENDING' AND destination = %s, {', '.join(Command._fields)}"
+        markers = ", ".join(["%s"] * len(references))
+        statement = f"SELECT {columns} FROM {COMMAND_TABLE} WHERE reference IN ({markers})"
+        rows = self._table.execute(statement, self._table.destination, *references)
+        by_reference = defaultdict(list)
+        for command in sorted(Command._make(values) for is_pending, *values in rows if is_pending):
+            by_reference[command.reference].append(command)
+        return by_reference
+
+    def _items_of(self, page: _Page) -> list[_Item]:
+        """Return as much of a page as fits into a request. Record the answers that need no request."""
+        pending = self._pending([due.reference for due in page.references])
+        queued = [(command, due) for due in page.references for command in pending.get(due.reference, [])]
+        entries = self._settled_entries({command.entry_id for command, _ in queued if command.entry_id})
+        items: list[_Item] = []
+        postponed: set[str] = set()  # references
+        cut_group, bytes_left, singles = page.cut_group, BODY_BYTES_MAX - ROW_BYTES, 0
+        for command, due in queued:
+            if command.reference in postponed:
+                continue
+            entry = entries.get(command.entry_id or 0)
+            row = self._row_or_answer(command, entry)
+            if isinstance(row, Answer):
+                self._record([(command, row)])
+                if not row.is_final:
+                    postponed.add(command.reference)
+                continue
+            bytes_left -= row.size
+            singles += command.action != "CANCEL"
+            if items and (bytes_left < 0 or singles > COMMANDS_PER_ROUND or len(items) == CANCELS_MAX):
+                cut_group = due.group
+                break
+            items.append(_Item(command, due, row, entry is not None and entry.is_canceled))
+        return [_with_defer(item) if item.due.group == cut_group else item for item in items]
+
+    def _settled_entries(self, entry_ids: set[int]) -> dict[int, _EntryState]:
+        """Read the commands' entries. Send the canceled ones first, so that a group's cancels travel together."""
+        entries = self._read_entries(entry_ids)
+        old_cancels = [entry_id for entry_id, entry in entries.items() if entry.is_old_cancel]
+        old_rows.convert_cancels(self._table.connection, old_cancels, self._table.timestamp())
+        unsent = [entry_id for entry_id, entry in entries.items() if entry.state == "PENDING" and entry.is_canceled]
+        if not old_cancels and not unsent:
+            return entries
+        self._send_tombstones(sorted(old_cancels + unsent))
+        return self._read_entries(entry_ids)
+
+    def _read_entries(self, ids: set[int]) -> dict[int, _EntryState]:
+        if not ids:
+            return {}
+        columns = f"id, state, task_id, canceled_at IS NOT NULL, {old_rows.IS_CANCELING}, error_code, error_message"
+        rows = self._table.execute(
+            f"SELECT {columns} FROM {self._table.by_index('PRIMARY')} WHERE id IN ({id_list(ids)})"
+        )
+        return {entry_id: _EntryState._make(values) for entry_id, *values in rows}
+
+    def _row_or_answer(self, command: Command, entry: _EntryState | None) -> Row | Answer:
+        """Return the row that delivers a command, or its answer if that is certain without Orbit."""
+        if entry is not None and entry.state != "SENT":
+            return self._answer_without_task(command, entry)
+        members = {"kind": command.action, "task_id": command.reference if entry is None else entry.task_id}
         if command.action == "SIGNAL":
-            if task_id is None:
-                raise self._not_found("the task was canceled before it reached Orbit")
-            self._signal(task_id, command.name, command.payload)
-        elif task_id is not None:
-            task = self._cancel(task_id, request_of(command.reference, command.payload))
-        record_delivery(self._database, command.id)
-        return task
+            return Row({**members, "name": command.name}, payload=command.payload)
+        if command.action == "SCHEDULE":
+            return self._schedule_row(command)
+        unknown = tree_cancels.unknown_part(command.payload) if command.action == "CANCEL" else command.action
+        if unknown is not None:
+            return Answer.of_error("INVALID_ARGUMENT", f"{unknown}: {too_old.UNKNOWN_FIELD}")
+        request = tree_cancels.request_of(command.reference, command.payload)
+        return Row({**members, **{name: value for name, value in request._asdict().items() if value}})
 
-    def needs_upgrade(self, error: Exception) -> bool:
-        """Return whether the cause of an error is that this relay or the server is too old."""
-        return too_old.is_too_old(*self._describe(error))
+    def _answer_without_task(self, command: Command, entry: _EntryState) -> Answer:
+        if entry.state == "PENDING":  # Its tombstone has failed.
+            status = Status.UNANSWERED if self._orbit.is_unreachable else Status.LATER
+            return Answer(status, code=entry.error_code, message=entry.error_message)
+        if entry.is_old_cancel:  # It was canceled again a moment ago.
+            return Answer(Status.WAITING)
+        if entry.error_code == CANCEL_REFUSED:
+            return Answer.of_error("PERMISSION_DENIED", entry.error_message)
+        if command.action == "CANCEL":
+            return Answer(Status.DONE)
+        return Answer.of_error("NOT_FOUND", "the task was canceled before it reached Orbit")
 
-    def postpone(self, command: Command, seconds: float | None, code: str, message: str) -> None:
-        """Record a failure in all pending commands of this command's task, and make them due in `seconds`.
+    def _schedule_row(self, command: Command) -> Row:
+        change = json.loads(command.payload)
+        change.pop("latest", None)  # a mark that only 1.10.0 needs
+        request = change.pop("request")
+        members = {"kind": "SCHEDULE", "reference": command.reference, "name": command.name, "position": command.id}
+        return Row({**change, **members, "written_at": self._table.microseconds(command.created_at)}, request)
 
-        They are postponed together to keep their order. If `seconds` is None, their due times do not change.
-        """
-        due_at = None if seconds is None else self._database.timestamp(seconds=seconds)
-        later = "attempts = %s, next_attempt_at = COALESCE(%s, next_attempt_at), error_code = %s, error_message = %s"
-        # The column `error_code` has room for 64 characters.
-        values = (command.attempts + 1, due_at, code[:64], message, command.reference, self._destination)
-        with_storable_text(self._database.execute, f"UPDATE {COMMAND_TABLE} SET {later} WHERE {_PENDING}", *values)
+    def _deliver(self, items: Sequence[_Item]) -> None:
+        answers = self._answers(items)
+        # A large tree uses up the time of its request. That must not delay the cancels of other groups.
+        unfinished = [item for item in items if answers[item.command].status == Status.UNFINISHED]
+        groups = sorted({item.due.group for item in unfinished})
+        for group in groups if len(groups) > 1 else []:
+            answers |= self._answers([item for item in unfinished if item.due.group == group])
+        self._record(list(answers.items()))
 
-    def _task_id(self, command: Command) -> str | None:
-        """Return Orbit's ID of the command's task, or None if the task was canceled and Orbit does not have it.
+    def _answers(self, items: Sequence[_Item]) -> dict[Command, Answer]:
+        answers = self._orbit.deliver(self._table.outbox_id, [item.row for item in items])
+        by_command = {}
+        for item, answer in zip(items, answers, strict=True):
+            # The signal was written before the cancel, so its sender has done nothing wrong.
+            is_overtaken = item.is_of_tombstone and item.command.action == "SIGNAL"
+            is_moot = is_overtaken and answer.code == "FAILED_PRECONDITION"
+            by_command[item.command] = Answer(Status.DONE) if is_moot else answer
+        return by_command
 
-        If the task's entry was canceled unsent, this submits the placeholder and records the outcome in the entry.
-        """
-        # MySQL reserves the word `key`, except in a qualified name.
-        statement = f"SELECT e.key, request, task_id, error_code, error_message FROM {ENTRY_TABLE} e WHERE id = %s"
-        rows = self._database.execute(statement, command.entry_id) if command.entry_id else []
-        if not rows:  # The task has no entry, so only Orbit knows its ID.
-            return self._find_task(command.reference)
-        ((key, request, sent_as, error_code, error_message),) = rows  # `sent_as` is the task's ID, or empty if unsent.
-        if error_code == "CANCEL_REFUSED":
-            raise self._denied(error_message)
-        if error_code != "CANCELING":  # The entry was sent, or it is CANCELED and has no task.
-            return sent_as or None
-        try:
-            task_id = self._take_key(key, request)
-        except self.permission_denied as error:  # Another relay, with more permissions, may have sent the entry.
-            self._end_canceling(command, error_code="CANCEL_REFUSED", error_message=error.message)
-            raise
-        if task_id is None:
-            self._end_canceling(command, error_code="CANCELED")
-        else:
-            self._end_canceling(command, state="SENT", task_id=task_id, error_code="", error_message="")
-        return task_id
+    def _record(self, answers: Sequence[tuple[Command, Answer]]) -> None:
+        """Delete the delivered commands, and store the answers of the others."""
+        postponed: set[str] = set()  # references
+        for command, answer in answers:
+            if answer.status == Status.REFUSED:
+                self._refuse(command, answer)
+            elif answer.status in (Status.LATER, Status.UNANSWERED) and command.reference not in postponed:
+                self._postpone(command, answer)
+                postponed.add(command.reference)
+            if answer.status != Status.WAITING:
+                self._statuses[answer.status] += 1
+            elif command.reference in postponed:
+                self._statuses[Status.LATER] += 1
+        delivered = [command.id for command, answer in answers if answer.status == Status.DONE]
+        if delivered:
+            statements.delete(self._table.connection, delivered, COMMAND_TABLE)
+        # The signals behind a deferred cancel move with it.
+        references = {command.reference for command, answer in answers if answer.status == Status.DEFERRED}
+        deferred = [
+            command.id for command, answer in answers if command.reference in references and not answer.is_final
+        ]
+        if deferred:
+            table = self._table.by_index("PRIMARY", COMMAND_TABLE)
+            self._table.execute(f"UPDATE {table} SET is_deferred = TRUE WHERE id IN ({id_list(deferred)})")
 
-    def _take_key(self, key: str, request: str) -> str | None:
-        """Submit a placeholder. Return the ID of the task that now has the key, or None if Orbit cannot accept one."""
-        try:
-            return self._submit_placeholder(key, request)
-        except self.key_conflict:
-            return self._holder(key, request)
-        except self.unacceptable as error:
-            if self.needs_upgrade(error):  # A newer relay or server may have accepted the entry.
-                raise
-            return None
+    def _refuse(self, command: Command, answer: Answer) -> None:
+        """Mark a command as refused for good. Its `next_attempt_at` then records when that happened."""
+        self._orbit.log.error("Orbit refused the %s: %s: %s", command, answer.code, answer.message)
+        self._update({"state": "REFUSED", "next_attempt_at": self._table.timestamp()}, answer, "id = %s", command.id)
 
-    def _end_canceling(self, command: Command, **changes: str) -> None:
-        """Apply the changes to the command's entry, if it is still being canceled."""
-        columns = ", ".join(f"{column} = %s" for column in (*changes, "updated_at"))
-        values = (*changes.values(), self._database.timestamp(), command.entry_id)
-        statement = f"UPDATE {ENTRY_TABLE} SET {columns} WHERE id = %s AND {IS_CANCELING}"
-        with_storable_text(self._database.execute, statement, *values)
+    def _postpone(self, command: Command, answer: Answer) -> None:
+        """Record a failure in all pending commands with this one's reference, so that they keep their order."""
+        if answer.code == too_old.CODE or command.action == "SCHEDULE":
+            self._orbit.log.warning("The %s has to wait: %s", command, answer.message)
+        changes: dict[str, object] = {"attempts": command.attempts + 1}
+        seconds = self._orbit.backoff_seconds(answer, command.attempts + 1)
+        if seconds is not None:
+            changes |= {"next_attempt_at": self._table.timestamp(seconds=seconds), "is_deferred": False}
+        condition = "reference = %s AND state = 'PENDING' AND destination = %s"
+        self._update(changes, answer, condition, command.reference, self._table.destination)
 
-    @abstractmethod
-    def _submit_placeholder(self, key: str, request: str) -> str:
-        """Submit the placeholder for an entry's request under its idempotency key, and return the task's ID."""
-
-    @abstractmethod
-    def _holder(self, key: str, request: str) -> str | None:
-        """Return the ID of the task that has the idempotency key, after a placeholder has conflicted with it.
-
-        Return None if that task is not the call in `request`, but another call with the same key. This creates no task.
-        """
-
-    @abstractmethod
-    def _find_task(self, reference: str) -> str:
-        """Ask Orbit for the ID of the task with this reference, which has no entry in the outbox."""
-
-    @abstractmethod
-    def _signal(self, task_id: str, name: str, payload: str) -> None: ...
-
-    @abstractmethod
-    def _cancel(self, task_id: str, request: CancelRequest) -> TaskT: ...
-
-    @abstractmethod
-    def _describe(self, error: Any) -> tuple[str, str]:
-        """Return the code and the message of a permanent error."""
-
-    @abstractmethod
-    def _unknown_field(self, name: str) -> Exception:
-        """Return the error for a command with a part that this release does not know."""
-
-    @abstractmethod
-    def _not_found(self, message: str) -> Exception: ...
-
-    @abstractmethod
-    def _denied(self, message: str) -> Exception: ...
+    def _update(self, changes: Mapping[str, object], error: Answer, condition: str, *values: object) -> None:
+        changes = {**changes, "error_code": error.code[:64], "error_message": error.message}
+        statement = f"UPDATE {COMMAND_TABLE} SET {', '.join(f'{name} = %s' for name in changes)} WHERE {condition}"
+        with_storable_text(self._table.execute, statement, *changes.values(), *values)
 
 
-def record_delivery(database: Database, command_id: int) -> None:
-    """Delete a command that has been delivered."""
-    database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE id = %s", command_id)
-
-
-def record_refusal(database: Database, command_id: int, code: str, message: str) -> None:
-    """Mark a command as refused for good. Its `next_attempt_at` then records when that happened."""
-    assignments = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
-    values = (code, message, database.timestamp(), command_id)
-    with_storable_text(database.execute, f"UPDATE {COMMAND_TABLE} SET {assignments} WHERE id = %s", *values)
-
-
-def prune_refused(database: Database, destination: str, before: Timestamp) -> None:
-    """Delete the commands that were refused before a moment."""
-    condition = "state = 'REFUSED' AND destination = %s AND next_attempt_at < %s"
-    database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE {condition}", destination, before)
+def _with_defer(item: _Item) -> _Item:
+    """Let Orbit defer a cancel of the cut group, unless it has reached the end of that group."""
+    if item.command.action != "CANCEL" or item.due.is_deferred:
+        return item
+    return item._replace(row=Row({**item.row.members, "defer": True}))

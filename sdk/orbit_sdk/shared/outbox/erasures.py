@@ -1,34 +1,26 @@
 """Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
 
 Until then, the command `orbit_recover` may need the arguments, to send the entry again after Orbit was restored from a
-backup. So each sensitive entry has an *erasure*: a reminder in the table of commands. Its state is DEFERRED, to keep it
-apart from the cancels and signals. Whenever an erasure is due, a relay asks Orbit whether the task has ended. If so,
+backup. So each sensitive entry has an *erasure*: a reminder in the table of commands. Its state is DEFERRED, because it
+waits for the task's end. Whenever an erasure is due, a relay asks Orbit whether the task has ended. If so,
 it erases the arguments and deletes the erasure. If not, it checks again after a longer interval.
 """
 
 import hashlib
 import json
-from collections.abc import Callable
 from datetime import datetime
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from ..sensitive import seconds_to_next_check
-from .table import Timestamp
+from . import old_rows
+from .orbit import Orbit
+from .rows import CANCEL_REFUSED
+from .statements import COMMAND_TABLE, ENTRY_TABLE
+from .table import DUE_ERASURES, OutboxTable
 
 ERASED = "erased"  # An erased request has its payload's digest under this name. Servers refuse such a request.
 ACTION, STATE = "ERASE", "DEFERRED"  # the columns `action` and `state` of an erasure
 ERASURES_PER_ROUND = 32
-_ENTRIES, _COMMANDS = "orbit_outbox_outboxentry", "orbit_outbox_outboxcommand"
-DUE_ERASURES = f"FROM {_COMMANDS} WHERE state = '{STATE}' AND destination = %s AND next_attempt_at <= %s"
-
-
-class Database(Protocol):
-    """The project's database."""
-
-    def execute(self, statement: str, *values: Any) -> list[Any]: ...
-
-    def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
-        """The time that is `seconds` from now."""
 
 
 class _Erasure(NamedTuple):
@@ -39,42 +31,45 @@ class _Erasure(NamedTuple):
     next_attempt_at: datetime
 
 
-def erase_due(database: Database, destination: str, has_ended: Callable[[str], bool]) -> bool:
-    """Check some of the due erasures, and return whether there may be more. `has_ended` takes a task's ID."""
+def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
+    """Check some of the due erasures, and return whether another round has work at once."""
     query = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
-    rows = database.execute(query, destination, database.timestamp())
-    for erasure in map(_Erasure._make, rows):
-        if erasure.action != ACTION:  # Changes of schedules wait in the same table, also as DEFERRED.
-            continue
-        if _erase_entry(database, erasure.entry_id, has_ended):
-            database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure.id)
-        else:
+    erasures = [_Erasure._make(row) for row in table.execute(query, table.destination, table.timestamp())]
+    for erasure in erasures:
+        if erasure.action != ACTION:
+            old_rows.convert_schedule_change(table.connection, erasure.id)
+        elif not _erase(table, orbit, erasure.id, erasure.entry_id):
+            if orbit.is_unreachable:  # The rest stay due, because another relay may reach Orbit.
+                return False
             # The next pause is about as long as all earlier ones together, up to a limit.
-            waited = erasure.next_attempt_at - erasure.created_at
-            next_check_at = database.timestamp(seconds=seconds_to_next_check(waited))
-            database.execute(f"UPDATE {_COMMANDS} SET next_attempt_at = %s WHERE id = %s", next_check_at, erasure.id)
-    return len(rows) == ERASURES_PER_ROUND
+            due_at = table.timestamp(seconds=seconds_to_next_check(erasure.next_attempt_at - erasure.created_at))
+            table.execute(f"UPDATE {COMMAND_TABLE} SET next_attempt_at = %s WHERE id = %s", due_at, erasure.id)
+    return len(erasures) == ERASURES_PER_ROUND or any(erasure.action != ACTION for erasure in erasures)
 
 
-def erase_ended(database: Database, destination: str, has_ended: Callable[[str], bool]) -> None:
-    """Check every erasure once, whether or not it is due."""
-    statement = f"SELECT id, entry_id FROM {_COMMANDS} WHERE state = '{STATE}' AND destination = %s AND action = %s"
-    for erasure_id, entry_id in database.execute(statement, destination, ACTION):
-        if _erase_entry(database, entry_id, has_ended):
-            database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure_id)
+def erase_ended(table: OutboxTable, orbit: Orbit) -> None:
+    """Check every erasure once, whether or not it is due. Stop if Orbit cannot be reached."""
+    condition = f"state = '{STATE}' AND destination = %s AND action = '{ACTION}'"
+    for erasure_id, entry_id in table.execute(
+        f"SELECT id, entry_id FROM {COMMAND_TABLE} WHERE {condition}", table.destination
+    ):
+        if not orbit.is_unreachable:
+            _erase(table, orbit, erasure_id, entry_id)
 
 
-def _erase_entry(database: Database, entry_id: int, has_ended: Callable[[str], bool]) -> bool:
-    """Erase the entry's arguments, or return False if they may still be needed.
+def _erase(table: OutboxTable, orbit: Orbit, erasure_id: int, entry_id: int) -> bool:
+    """Erase the entry's arguments and delete the erasure, or return False if the arguments may still be needed.
 
-    They are not needed once its task has ended, or if it was canceled unsent. Any other entry may be sent again.
+    They are not needed once its task has ended, or if it has ended unsent. Any other entry may be sent again.
     """
-    entries = database.execute(f"SELECT request, task_id, error_code FROM {_ENTRIES} WHERE id = %s", entry_id)
-    for request, task_id, error_code in entries:  # There is one row, or none if the entry was deleted.
-        can_erase = has_ended(task_id) if task_id else error_code == "CANCELED"
-        if not can_erase:
+    is_canceled = f"canceled_at IS NOT NULL AND error_code <> '{CANCEL_REFUSED}'"
+    ended_unsent = f"state = 'REFUSED' AND NOT {old_rows.IS_CANCELING} AND ({is_canceled} OR superseded_by IS NOT NULL)"
+    entries = table.execute(f"SELECT request, task_id, {ended_unsent} FROM {ENTRY_TABLE} WHERE id = %s", entry_id)
+    for request, task_id, has_ended_unsent in entries:  # There is one row, or none if the entry was deleted.
+        if not (orbit.has_ended(task_id) if task_id else has_ended_unsent):
             return False
-        database.execute(f"UPDATE {_ENTRIES} SET request = %s WHERE id = %s", erased(request), entry_id)
+        table.execute(f"UPDATE {ENTRY_TABLE} SET request = %s WHERE id = %s", erased(request), entry_id)
+    table.execute(f"DELETE FROM {COMMAND_TABLE} WHERE id = %s", erasure_id)
     return True
 
 

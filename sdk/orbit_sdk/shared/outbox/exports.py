@@ -2,8 +2,13 @@
 
 import json
 from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple, TextIO
 
+from .key_rotation import counts_from_acceptance
+from .table import OutboxTable
+
+PAGE_ENTRIES = 500
 _FIRST_LINE = '{"format": "orbit outbox 1"}'
 _LAST_LINE = '{"complete": true}'
 
@@ -16,6 +21,19 @@ class ExportedEntry(NamedTuple):
     task_id: str  # empty while the entry is pending
     enqueued_at: str  # RFC 3339
     from_acceptance: bool = False  # whether its delay and deadline count from Orbit's acceptance, instead of the call
+
+
+def entries_to_export(table: OutboxTable) -> Iterator[ExportedEntry]:
+    """Yield the entries that were sent, or that are still to run."""
+    columns = f"id, {table.connection.ops.quote_name('key')}, request, task_id, created_at, fairness_hash"
+    condition = "id > %s AND destination = %s AND (state = 'SENT' OR state = 'PENDING' AND canceled_at IS NULL)"
+    statement = f"SELECT {columns} FROM {table.by_index('PRIMARY')} WHERE {condition} ORDER BY id LIMIT {PAGE_ENTRIES}"
+    last_id = 0
+    while rows := table.execute(statement, last_id, table.destination):
+        for _, key, request, task_id, created_at, fairness_hash in rows:
+            enqueued_at = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=table.microseconds(created_at))
+            yield ExportedEntry(key, request, task_id, enqueued_at.isoformat(), counts_from_acceptance(fairness_hash))
+        last_id = rows[-1][0]
 
 
 def write_export(file: TextIO, entries: Iterable[ExportedEntry]) -> None:

@@ -12,9 +12,8 @@ Below, a `key` is a whole fairness hash, and a *page* is one read of that index.
 
 from collections.abc import Collection, Sequence
 from itertools import chain, zip_longest
-from typing import Generic
 
-from .table import EntryT, Table
+from .table import BEFORE_ALL_KEYS, Entry, OutboxTable
 
 QUEUES = 4  # the most queues that get a turn in one batch
 PAGES = 4  # the reads for one batch, which its queues share
@@ -22,21 +21,20 @@ QUEUE_PAGES_MIN = 2  # If a key fills the first page, the second shows whether i
 PAGE_ENTRIES = 32
 QUEUE_BITS, KEY_BITS = 24, 36
 FIRST_WITH_QUEUE = 1 << 62  # Hashes that include a queue begin here. Those of older SDKs are lower.
-BEFORE_ALL_KEYS = -1  # lower than every hash, so a search after it begins at the start
 
 Queue = range  # A queue is represented by the range of the fairness hashes that its entries can have.
 
 
-class KeyRotation(Generic[EntryT]):
+class KeyRotation:
     """One relay's position among the queues, and among the fairness keys of each."""
 
-    def __init__(self, table: Table[EntryT]) -> None:
+    def __init__(self, table: OutboxTable) -> None:
         self._table = table
         self._after_queue = BEFORE_ALL_KEYS  # the hash after which the search for the next queue begins
         self._after_key: dict[Queue, int] = {}  # likewise for each queue's next key
         self._last_due: dict[Queue, dict[int, list[int]]] = {}  # the last batch's due entry IDs, by queue and key
 
-    def share(self, batch: Sequence[EntryT]) -> list[EntryT]:
+    def share(self, batch: Sequence[Entry]) -> list[Entry]:
         """Give half of a full batch to the rotation, and return the new batch.
 
         The rotation's entries alternate with the first entries of `batch`. The new batch has the same size, unless one

@@ -10,10 +10,11 @@ again (docs/internals/decisions/retention.md). All other entries are deleted by 
 
 import time
 from collections.abc import Callable, Sequence
-from datetime import timedelta
-from typing import NamedTuple, Protocol
+from datetime import datetime, timedelta
+from typing import NamedTuple
 
-from .table import Timestamp
+from .statements import COMMAND_TABLE
+from .table import BEFORE_ALL_KEYS, OutboxTable, Timestamp
 
 KEPT = timedelta(days=30)
 SHORTEST_PERIOD = timedelta(days=1)  # No server has a shorter period, so younger entries need no request.
@@ -22,6 +23,8 @@ SHORTEST_PERIOD = timedelta(days=1)  # No server has a shorter period, so younge
 LAG = timedelta(hours=1)
 REVISIT_SECONDS = 12 * 3600  # how often Orbit is asked again about the entries that had to stay
 KEYS_MAX = 200  # of one request
+PRUNE_SECONDS = 600.0  # between two searches for expired entries
+PRUNE_ENTRIES = 500  # deleted in one step
 
 
 class SentEntry(NamedTuple):
@@ -37,34 +40,47 @@ class Release(NamedTuple):
     keys: Sequence[str]  # the idempotency keys whose entries can be deleted
 
 
-class SentEntries(Protocol):
-    """The entries of one database and destination."""
-
-    def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
-        """Read up to `limit` sent entries that are older than `age`. Begin after `after`, or at the oldest for None."""
-
-    def delete(self, ids: Sequence[int]) -> object: ...
-
-
 class Pruner:
-    """Deletes old sent entries in batches.
+    """Deletes old entries in batches. `release` asks Orbit which of some idempotency keys it no longer needs."""
 
-    `release` asks Orbit which of some idempotency keys it no longer needs. `expire` deletes a batch of all entries that
-    are older than an age, and returns whether there may be more.
-    """
-
-    def __init__(
-        self, table: SentEntries, release: Callable[[Sequence[str]], Release], expire: Callable[[timedelta], bool]
-    ) -> None:
+    def __init__(self, table: OutboxTable, release: Callable[[Sequence[str]], Release]) -> None:
         self._table = table
         self._release = release
-        self._expire = expire
+        self._due_at = 0.0  # the monotonic time of the next search
         self._after: SentEntry | None = None  # the last entry that Orbit was asked about
         self._revisit_at = 0.0  # the monotonic time at which to begin again at the oldest entry
 
-    def step(self) -> bool:
-        """Delete one batch, and return whether there may be more."""
-        has_old_entry = bool(self._table.sent(SHORTEST_PERIOD, None, 1))
+    def step_if_due(self, kept: timedelta | None = None) -> bool:
+        """Delete one batch, and return whether there may be more. `kept` replaces the server's retention."""
+        if time.monotonic() < self._due_at:
+            return False
+        pause = PRUNE_SECONDS if kept is None else min(PRUNE_SECONDS, kept.total_seconds())
+        self._due_at = time.monotonic() + pause  # It also follows an error.
+        has_more = self._step() if kept is None else self._expire(kept)
+        if has_more:
+            self._due_at = 0.0
+        return has_more
+
+    def delete_older(self, before: datetime, limit: int = PRUNE_ENTRIES) -> int:
+        """Delete up to `limit` entries that were sent or superseded before a moment, and return how many.
+
+        The commands that were refused before it go too.
+        """
+        table, moment = self._table, self._table.moment(before)
+        is_old = "destination = %s AND next_attempt_at < %s"
+        table.execute(f"DELETE FROM {COMMAND_TABLE} WHERE state = 'REFUSED' AND {is_old}", table.destination, moment)
+        # Only releases before 2.0 supersede entries. Their lowest hash keeps them apart in this index.
+        superseded = f"state = 'REFUSED' AND fairness_hash = {BEFORE_ALL_KEYS} AND {is_old} AND updated_at < %s"
+        select = f"SELECT id FROM {table.by_index('orbit_outbox_by_key')} WHERE {superseded} LIMIT {limit:d}"
+        ids = [entry_id for (entry_id,) in table.execute(select, table.destination, moment, moment)]
+        ids += [entry.id for entry in self._sent(before, None, limit - len(ids))]
+        return table.delete(ids) if ids else 0
+
+    def _expire(self, age: timedelta) -> bool:
+        return self.delete_older(self._table.now() - age, PRUNE_ENTRIES) >= PRUNE_ENTRIES
+
+    def _step(self) -> bool:
+        has_old_entry = bool(self._sent(self._table.now() - SHORTEST_PERIOD, None, 1))
         if not has_old_entry:
             return False
         days = self._release([]).days  # Without keys, this only asks for the period.
@@ -83,7 +99,7 @@ class Pruner:
         if time.monotonic() >= self._revisit_at:
             self._after = None
             self._revisit_at = time.monotonic() + REVISIT_SECONDS
-        entries = self._table.sent(age, self._after, KEYS_MAX)
+        entries = self._sent(self._table.now() - age, self._after, KEYS_MAX)
         if not entries:
             return False
         released = set(self._release([entry.key for entry in entries]).keys)
@@ -92,17 +108,16 @@ class Pruner:
         self._after = entries[-1]
         return len(entries) == KEYS_MAX
 
-
-def sent_query(before: Timestamp, after: SentEntry | None, limit: int) -> tuple[str, list[object]]:
-    """Return the end of the WHERE clause for `SentEntries.sent`, and its parameters.
-
-    Entries come in the order of the index `orbit_outbox_due`. `after` ended the previous batch, if there was one.
-    """
-    # `updated_at` leaves out an old entry that has only just been sent. It may still be in another relay's request, and
-    # Orbit needs its idempotency key to recognize that request as a duplicate.
-    condition = "state = 'SENT' AND next_attempt_at < %s AND updated_at < %s"
-    values: list[object] = [before, before]
-    if after is not None:
-        condition += " AND next_attempt_at >= %s AND (next_attempt_at > %s OR id > %s)"
-        values += [after.next_attempt_at, after.next_attempt_at, after.id]
-    return f"{condition} ORDER BY next_attempt_at, id LIMIT {limit:d}", values
+    def _sent(self, before: datetime, after: SentEntry | None, limit: int) -> list[SentEntry]:
+        """Read the oldest entries that were sent before a moment, and follow the entry `after`."""
+        table, moment = self._table, self._table.moment(before)
+        # `updated_at` leaves out an old entry that has only just been sent. It may still be in another relay's request,
+        # and Orbit needs its idempotency key to recognize that request as a duplicate.
+        condition = "state = 'SENT' AND destination = %s AND next_attempt_at < %s AND updated_at < %s"
+        values: list[object] = [table.destination, moment, moment]
+        if after is not None:
+            condition += " AND next_attempt_at >= %s AND (next_attempt_at > %s OR id > %s)"
+            values += [after.next_attempt_at, after.next_attempt_at, after.id]
+        columns = ", ".join(map(table.connection.ops.quote_name, SentEntry._fields))
+        source = f"{table.by_index('orbit_outbox_due')} WHERE {condition} ORDER BY next_attempt_at, id LIMIT {limit:d}"
+        return [SentEntry._make(row) for row in table.execute(f"SELECT {columns} FROM {source}", *values)]

@@ -5,8 +5,8 @@ and none after one that it refuses for now. Requests can therefore be repeated, 
 no lock.
 
 A relay's batch can have any entries of a sequence, such as the fifth and sixth while the first is postponed. So it
-passes the batch to `Sequences.choose`, which swaps them for the sequence's oldest entries, or leaves them out. While it
-sends, the relay calls `stop_at` for each entry that stays pending, and skips the entries that then `must_wait`.
+passes the batch to `Sequences.choose`, which swaps them for the sequence's oldest entries, or leaves them out. With the
+answers, the relay calls `stop_at` for each entry that stays pending, and skips the entries that then `must_wait`.
 Finally it calls `remove_sent`.
 
 The oldest entries are found in `PLACE_TABLE`. Each unsent entry of a sequence has a row there, its *place*, with the
@@ -14,15 +14,14 @@ entry's ID and a *digest* that identifies the sequence.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import takewhile
-from typing import Any, Generic, NamedTuple
+from typing import NamedTuple
 
-from .bursts import HOLD_SECONDS
-from .cancels import CancelWaits
+from .cancels import HOLD_SECONDS, CancelWaits
 from .key_rotation import KEY_BITS
-from .statements import Changes, by_index, delete, id_list, member_of
-from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, EntryT, Table, Timestamp
+from .statements import PLACE_TABLE, Changes, delete, id_list, member_of
+from .table import Entry, OutboxTable, Timestamp
 
 _INDEX = "orbit_outbox_by_sequence"
 
@@ -38,16 +37,6 @@ class _Place(NamedTuple):
     # An atomic task has enqueued the call in an `on_commit` callback, and the entry was written before the commit. It
     # is dated in the future until the earlier callbacks have run, so it can become due at any moment.
     awaits_callback: bool
-    is_cancel_due: bool | None  # whether the cancel of this entry is due; None unless it is being canceled
-
-    @property
-    def is_occupied(self) -> bool:
-        """Whether the entry can still reach Orbit, so that later ones must wait for it.
-
-        A canceled entry may be in a request that is still in flight. Orbit can accept it until the cancel has been
-        delivered and a placeholder has taken the entry's idempotency key.
-        """
-        return self.state == "PENDING" or self.is_cancel_due is not None
 
     def can_go_with(self, first: "_Place") -> bool:
         """Return whether the entry can be sent in one request with the first entry of its sequence.
@@ -55,23 +44,26 @@ class _Place(NamedTuple):
         Both must have the same queue. Orbit treats an item of a deleted queue as permanently refused, and continues
         with the later items. Relays send that item again, however, so it would arrive out of order.
         """
-        return self.state == "PENDING" and self.is_due and self.queue_hash == first.queue_hash
+        return self.is_due and self.queue_hash == first.queue_hash
 
 
-class Sequences(Generic[EntryT]):
-    """The sequences in a relay's current batch. `connection` returns Django's connection to the outbox."""
+class Sequences:
+    """The sequences in a relay's current batch."""
 
-    def __init__(self, table: Table[EntryT], connection: Callable[[], Any]) -> None:
+    def __init__(self, table: OutboxTable) -> None:
         self._table = table
-        self._connection = connection
         self._cancel_waits = CancelWaits(table)  # Unique and debounced entries wait for earlier cancels.
         self._digests: dict[int, str] = {}  # the sequence of each entry in the batch that has one, by entry ID
         self._stopped_at: dict[str, int] = {}  # the ID of the first entry that stays pending, by digest
 
-    def choose(self, batch: Sequence[EntryT]) -> list[EntryT]:
+    def begin_batch(self) -> None:
+        """Forget the previous batch, so that no entry must wait."""
+        self._digests, self._stopped_at = {}, {}
+
+    def choose(self, batch: Sequence[Entry]) -> list[Entry]:
         """Replace each sequence's entries with its oldest ones, and leave out all entries that wait for cancels."""
+        self.begin_batch()
         self._digests = self._digests_of(batch)
-        self._stopped_at = {}
         self._cancel_waits.begin_batch()
         if not self._digests:
             return self._cancel_waits.sendable(batch)
@@ -80,7 +72,8 @@ class Sequences(Generic[EntryT]):
         entries = {entry.id: entry for entry in batch}
         unread = [entry_id for entry_id in ids if entry_id not in entries]
         entries |= {entry.id: entry for entry in self._table.still_pending(unread)}
-        sendable = self._cancel_waits.sendable([entries[entry_id] for entry_id in ids if entry_id in entries])
+        fitting = self._table.first_that_fit([entries[entry_id] for entry_id in ids if entry_id in entries])
+        sendable = self._cancel_waits.sendable(fitting)
         # An entry that has dropped out would leave a gap in its sequence, so the later entries must not go either.
         for entry_id in set(ids) - {entry.id for entry in sendable}:
             self.stop_at(entry_id)
@@ -102,7 +95,7 @@ class Sequences(Generic[EntryT]):
         sent = [entry_id for entry_id, change in changes.items() if change.get("state") == "SENT"]
         self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
-    def _digests_of(self, batch: Sequence[EntryT]) -> dict[int, str]:
+    def _digests_of(self, batch: Sequence[Entry]) -> dict[int, str]:
         """Return the digest of each entry's sequence, by entry ID, for the entries that have a place.
 
         An entry that has lost its place has been sent by another relay, so sending it again changes nothing.
@@ -110,9 +103,9 @@ class Sequences(Generic[EntryT]):
         ids = [entry.id for entry in batch if sequence_key_in(entry.request) is not None]
         if not ids:
             return {}
-        return dict(self._rows(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
+        return dict(self._table.execute(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
 
-    def _in_order(self, batch: Sequence[EntryT]) -> Iterator[int]:
+    def _in_order(self, batch: Sequence[Entry]) -> Iterator[int]:
         """Yield the IDs to send, with each sequence's entries replaced by its oldest ones.
 
         For example, if the batch has a sequence's fifth and sixth entries, its first and second take their positions.
@@ -122,7 +115,7 @@ class Sequences(Generic[EntryT]):
         entries_per_sequence = Counter(self._digests.values())
         oldest = self._oldest(entries_per_sequence)
         replacements = {digest: _sendable_together(places) for digest, places in oldest.items()}
-        postponed: dict[int, Changes] = {}
+        postponed: dict[int, Timestamp] = {}
         for entry in batch:
             digest = self._digests.get(entry.id)
             if digest is None:
@@ -132,30 +125,14 @@ class Sequences(Generic[EntryT]):
             if place is not None:
                 self._digests[place.id] = digest
                 yield place.id
-            elif oldest[digest]:
-                until = self._blocked_until(entry.id, first=oldest[digest][0])
-                if until is not None:
-                    postponed[entry.id] = {"next_attempt_at": until}
-        self._table.update_pending(postponed)
-
-    def _blocked_until(self, entry_id: int, first: _Place) -> Timestamp:
-        """Return the time until which to postpone an entry that waits behind `first`, the oldest of its sequence.
-
-        Return None if `first` is about to leave the outbox, so that the entry should stay due.
-        """
-        if first.state == "PENDING" and first.is_due:
-            return None
-        # A due cancel is usually delivered within a round. `must_hold` notes that the entry waits, and returns True
-        # only if it has waited in the previous batch too.
-        if first.is_cancel_due and not self._cancel_waits.must_hold(entry_id):
-            return None
-        if first.state == "PENDING" and not first.awaits_callback:
-            return first.next_attempt_at
-        # `first` awaits its cancel or its callback. It is not known for how long, so look again soon.
-        return self._table.timestamp(seconds=HOLD_SECONDS)
+            elif oldest[digest] and not (first := oldest[digest][0]).is_due:
+                # It is not known how long a callback takes, so look again soon.
+                soon = self._table.timestamp(seconds=HOLD_SECONDS)
+                postponed[entry.id] = soon if first.awaits_callback else first.next_attempt_at
+        self._table.postpone(postponed)
 
     def _oldest(self, counts: Mapping[str, int]) -> dict[str, list[_Place]]:
-        """Read the oldest entries that can still reach Orbit, by the digest of their sequence.
+        """Read the oldest pending entries, by the digest of their sequence.
 
         `counts` says how many of each sequence are wanted. A list can be longer, or shorter if the sequence has fewer.
         """
@@ -166,7 +143,7 @@ class Sequences(Generic[EntryT]):
             places = self._read_unsent([entry_id for ids in ids_by_digest.values() for entry_id in ids])
             for digest in limits:
                 unsent = [places[entry_id] for entry_id in ids_by_digest[digest] if entry_id in places]
-                oldest[digest] = [place for place in unsent if place.is_occupied]
+                oldest[digest] = [place for place in unsent if place.state == "PENDING"]
             # Some places belong to entries that were sent or refused. If too few others remain, and the sequence may
             # have more, read four times as many. That read begins at the start again, because a transaction may have
             # committed lower IDs meanwhile.
@@ -179,13 +156,13 @@ class Sequences(Generic[EntryT]):
 
     def _first_ids(self, limits: Mapping[str, int]) -> defaultdict[str, list[int]]:
         """Read the IDs of each sequence's first places. `limits` says how many, and both are by digest."""
-        source = f"SELECT id, digest FROM {by_index(self._connection(), _INDEX, PLACE_TABLE)} WHERE digest = %s"
+        source = f"SELECT id, digest FROM {self._table.by_index(_INDEX, PLACE_TABLE)} WHERE digest = %s"
         statement = " UNION ALL ".join(
             f"SELECT * FROM ({source} ORDER BY id LIMIT {limit:d}) part{number}"
             for number, limit in enumerate(limits.values())
         )
         ids_by_digest = defaultdict(list)
-        for entry_id, digest in sorted(self._rows(statement, limits.keys())):
+        for entry_id, digest in sorted(self._table.execute(statement, *limits)):
             ids_by_digest[digest].append(entry_id)
         return ids_by_digest
 
@@ -196,18 +173,12 @@ class Sequences(Generic[EntryT]):
         """
         if not ids:
             return {}
-        # An entry's reference, by which commands name it, is the first 32 digits of its key's digest.
-        is_cancel_due = (
-            f"SELECT MIN(c.next_attempt_at) <= %s FROM {COMMAND_TABLE} c"
-            f" WHERE c.reference = SUBSTR({ENTRY_TABLE}.key_digest, 1, 32) AND c.state = 'PENDING'"
-        )
         statement = (
-            f"SELECT id, state, fairness_hash >> {KEY_BITS}, next_attempt_at, next_attempt_at <= %s, created_at > %s,"
-            f" CASE WHEN error_code = 'CANCELING' THEN ({is_cancel_due}) END"
-            f" FROM {by_index(self._connection(), 'PRIMARY')} WHERE id IN ({id_list(ids)})"
+            f"SELECT id, state, fairness_hash >> {KEY_BITS}, next_attempt_at, next_attempt_at <= %s, created_at > %s"
+            f" FROM {self._table.by_index('PRIMARY')} WHERE id IN ({id_list(ids)})"
         )
-        # The columns are the fields of `_Place`, in order. All three parameters are the current time.
-        places = map(_Place._make, self._rows(statement, [self._table.timestamp()] * 3))
+        now = self._table.timestamp()
+        places = map(_Place._make, self._table.execute(statement, now, now))
         unsent = {place.id: place for place in places if place.state != "SENT"}
         self._remove([entry_id for entry_id in ids if entry_id not in unsent])
         return unsent
@@ -215,12 +186,7 @@ class Sequences(Generic[EntryT]):
     def _remove(self, ids: Sequence[int]) -> None:
         """Delete the places of these entries."""
         if ids:
-            delete(self._connection(), ids, PLACE_TABLE)
-
-    def _rows(self, statement: str, values: Iterable[object] = ()) -> list[Any]:
-        with self._connection().cursor() as cursor:
-            cursor.execute(statement, list(values))
-            return list(cursor.fetchall())
+            delete(self._table.connection, ids, PLACE_TABLE)
 
 
 def sequence_key_in(request: str) -> str | None:

@@ -1,9 +1,4 @@
-"""The statements on outbox entries that the SDK's relay and a server's relay share.
-
-A `database` is one of Django's connections. The column `burst` identifies an entry's debounce group. An entry that was
-canceled before it was sent is stored as REFUSED. Its error code is CANCELING until a placeholder has taken its
-idempotency key.
-"""
+"""Changes and deletes the rows of an outbox by their IDs. A `database` is Django's connection."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -11,33 +6,23 @@ from functools import partial
 from typing import Any
 
 from .characters import with_storable_text
-from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, TAG_TABLE, BurstEntry
 
-BURST_INDEX = "orbit_outbox_burst"
-# An entry stays CANCELING even if Orbit refuses its cancel. It must then not delay its debounce group, so this also
-# requires a pending command.
-_IS_BEING_CANCELED = (
-    "error_code = 'CANCELING' AND EXISTS"
-    f" (SELECT 1 FROM {COMMAND_TABLE} c WHERE c.state = 'PENDING' AND c.entry_id = {ENTRY_TABLE}.id)"
-)
+ENTRY_TABLE = "orbit_outbox_outboxentry"
+COMMAND_TABLE = "orbit_outbox_outboxcommand"
+TAG_TABLE = "orbit_outbox_outboxtag"  # a row for each tag of an entry
+PLACE_TABLE = "orbit_outbox_outboxplace"  # a row for each unsent entry of a sequence
 
 Changes = dict[str, Any]  # the new values of one entry, by column
 
 
-def update_pending(database: Any, changes: Mapping[int, Changes], *, only_untried: bool = False) -> None:
-    """Apply the changes, by entry ID, in one statement. An entry that is no longer PENDING stays as it is.
+def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
+    """Apply the changes, by entry ID, in one statement. Only entries that meet the condition `guard` change.
 
     The statement skips locked entries, which are then updated one by one. If it waited for one entry while it had
     locked others, it could deadlock with a transaction of the project that cancels several tasks.
-
-    With `only_untried`, an entry that has attempts also stays as it is.
     """
-    guard = "state = 'PENDING' AND attempts = 0" if only_untried else "state = 'PENDING'"
-    update_where(database, changes, guard)
-
-
-def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
-    """Like `update_pending`, for the entries that meet the condition `guard`."""
+    if not changes:
+        return
     updated = _update_without_message(database, changes, guard)
     if updated < len(changes):  # The shortcut did not apply, or has left some entries out.
         updated += _update(database, changes, guard)
@@ -101,35 +86,6 @@ def member_of(request: str, name: str) -> object:
     except ValueError:  # The relay refuses a damaged entry when it sends it.
         return None
     return members.get(name) if isinstance(members, dict) else None
-
-
-def burst_entries(database: Any, destination: str, burst: str, limit: int) -> list[BurstEntry]:
-    """Read the entries that decide a debounce group's next step, sorted by ID.
-
-    They are its oldest pending entries, its newest sent one, and one that is being canceled after a relay has tried it.
-    """
-    source = f"SELECT {', '.join(BurstEntry._fields)} FROM {by_index(database, BURST_INDEX)}"
-    parts = {
-        "pending": f"{_in_state(database, 'PENDING')} ORDER BY id LIMIT {limit:d}",
-        "sent": "state = 'SENT' ORDER BY id DESC LIMIT 1",
-        "canceling": f"{_in_state(database, 'REFUSED')} AND {_IS_BEING_CANCELED} AND attempts > 0 ORDER BY id LIMIT 1",
-    }
-    statement = " UNION ALL ".join(
-        f"SELECT * FROM ({source} WHERE burst = %s AND destination = %s AND {rest}) {name}"
-        for name, rest in parts.items()
-    )
-    with database.cursor() as cursor:
-        cursor.execute(statement, [burst, destination] * len(parts))
-        return sorted(map(BurstEntry._make, cursor.fetchall()))
-
-
-def _in_state(database: Any, state: str) -> str:
-    """Return a test of the state that hides its value from PostgreSQL's planner.
-
-    The table's statistics may show no entries in this state. The planner would then consider it cheap to read all the
-    entries in the state, to find the few of one debounce group.
-    """
-    return f"state = (SELECT '{state}')" if database.vendor == "postgresql" else f"state = '{state}'"
 
 
 def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:

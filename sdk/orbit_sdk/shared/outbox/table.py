@@ -1,82 +1,319 @@
-"""Defines the access to the outbox table that the other modules of this package need to choose the entries to send.
+"""Runs the relay's SQL on the outbox: it reads what is due, updates entries, and finds and deletes old ones.
 
-Both the SDK's relay and the server read outboxes. Each implements `Table`.
+The statements are plain SQL, because building them with the ORM takes several times longer than running them. They must
+also stay fast when the outbox suddenly has a *backlog*, which is at least a full batch of due entries. The databases'
+statistics usually say that nothing is pending, so their planners would scan or sort the whole backlog. Much of this
+module prevents that:
+
+- MySQL and SQLite get index hints.
+- PostgreSQL has no hints. Values are hidden from its planner in subqueries such as `(SELECT 'PENDING')`, so that it
+  cannot look them up in its statistics.
+- On PostgreSQL, a long transaction keeps the dead rows of sent entries at the start of the index. Reads then begin at a
+  bookmark behind those rows (see `shared/bookmarks.py`).
 """
 
-from collections.abc import Mapping, Sequence
-from datetime import datetime
-from typing import NamedTuple, Protocol, Self, TypeVar
+import hashlib
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
 
-ENTRY_TABLE = "orbit_outbox_outboxentry"
-COMMAND_TABLE = "orbit_outbox_outboxcommand"
-TAG_TABLE = "orbit_outbox_outboxtag"  # a row for each tag of an entry
-PLACE_TABLE = "orbit_outbox_outboxplace"  # a row for each unsent entry of a sequence
+from ..bookmarks import Bookmarks
+from . import old_rows, statements
+from .rows import BODY_BYTES_MAX, ROW_BYTES
+from .statements import COMMAND_TABLE, ENTRY_TABLE, Changes, id_list
 
+BEFORE_ALL_KEYS = -1  # lower than every `fairness_hash`, so a search after it begins at the start
+SMALL_REQUEST_BYTES = BODY_BYTES_MAX // 32  # A full batch of such requests is read at once, and a larger one on demand.
+_USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
+
+# MySQL may choose between these two indexes. The first is by due time, and is better if most pending entries are
+# postponed. The second is by destination and priority, and is better if most belong to another destination.
+_DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
+_PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
+# Makes PostgreSQL read `orbit_outbox_due`, the index by due time. The other indexes include the destination, and
+# COALESCE keeps the planner from using that column.
+_PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
+_COMMANDS = f"FROM {COMMAND_TABLE} WHERE {_PENDING_AND_DUE}"
+DUE_ERASURES = f"FROM {COMMAND_TABLE} WHERE state = 'DEFERRED' AND destination = %s AND next_attempt_at <= %s"
+# A command waits for its entry to be sent, unless that was canceled or superseded. The tests below have the form
+# `(SELECT …) IS NULL`, because MariaDB can answer NOT EXISTS by reading all entries first.
+_AWAITED_ENTRY = (
+    f"SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = {COMMAND_TABLE}.entry_id AND e.state <> 'SENT'"
+    f" AND e.canceled_at IS NULL AND e.superseded_by IS NULL AND NOT e.{old_rows.IS_CANCELING}"
+)
+IS_DELIVERABLE = f"{_PENDING_AND_DUE} AND ({_AWAITED_ENTRY}) IS NULL"  # takes the destination and the current time
+_ENTRY_IS_DECIDED_OR_DUE = f"({_AWAITED_ENTRY} AND (e.state = 'REFUSED' OR e.next_attempt_at > %s)) IS NULL"
+_ANY_DUE = " UNION ALL ".join(
+    f"(SELECT 1 {source} ORDER BY next_attempt_at LIMIT 1)"
+    for source in (f"FROM {ENTRY_TABLE} WHERE {_PENDING_AND_DUE}", _COMMANDS, DUE_ERASURES)
+)
+
+BY_PRIORITY = ("-priority", "next_attempt_at", "id")
+BY_AGE = ("next_attempt_at", "id")
+
+Order = tuple[str, ...]  # as for `order_by()`
 Timestamp = datetime | str | None  # as the database driver takes or returns it
 
 
-class Entry(Protocol):
-    """A named tuple with these fields, and those that the relay needs to send the entry."""
-
-    @property
-    def id(self) -> int: ...
-
-    @property
-    def request(self) -> str: ...
-
-    @property
-    def burst(self) -> str | None:
-        """The identifier of its debounce group, if it is debounced."""
-
-    def _replace(self, *, attempts: int) -> Self: ...
-
-
-EntryT = TypeVar("EntryT", bound=Entry)
-
-
-class BurstEntry(NamedTuple):
-    """The columns of a debounced entry that `bursts.py` needs. The column `burst` identifies its debounce group."""
+class Entry(NamedTuple):
+    """The columns of a pending entry that the relay needs. `burst` identifies its debounce group."""
 
     id: int
-    state: str
+    key: str
+    request: str  # empty if it is large, until `first_that_fit` has read it
+    request_bytes: int
+    is_canceled: bool
+    position: int | None
     attempts: int
-    key_digest: str  # the hash of its idempotency key
-    task_id: str  # empty until it is sent
-    next_attempt_at: Timestamp
+    burst: str | None
+    traceparent: str | None
+    created_at: datetime  # as the database driver returns it
+    next_attempt_at: datetime  # likewise
+    priority: int
+    fairness_hash: int
+
+    @property
+    def reference(self) -> str:
+        return hashlib.sha256(self.key.encode()).hexdigest()[:32]
 
 
-class Table(Protocol[EntryT]):
-    """The entries of one database and destination."""
+class Work(NamedTuple):
+    """What one read has found due: the entries to send, and flags for the other steps of a round."""
 
-    def still_pending(self, ids: Sequence[int]) -> list[EntryT]:
-        """Read those of the entries that are pending."""
+    entries: list[Entry]
+    has_commands: bool  # A command is due. It counts even if its entry is due and must be sent first.
+    has_keys: bool  # There is a backlog, and its entries differ in their queues or fairness keys.
+    has_erasures: bool  # The erasure of a sensitive entry's arguments is due.
+
+
+class OutboxTable:
+    """The entries and commands of one database and destination.
+
+    `connection` returns Django's connection for the current thread, and `now` the time as the project stores it.
+    """
+
+    def __init__(self, connection: Callable[[], Any], destination: str, now: Callable[[], datetime]) -> None:
+        self._connection = connection
+        self.destination = destination
+        self.now = now
+        self.bookmarks = Bookmarks(self.execute)
+
+    @property
+    def connection(self) -> Any:
+        return self._connection()
+
+    @property
+    def outbox_id(self) -> str:
+        """Identifies the outbox in Orbit. It leaves out the host, which relays may reach under different names."""
+        name = os.path.basename(self.connection.settings_dict["NAME"])
+        return hashlib.sha256(f"{name}\n{self.destination}".encode()).hexdigest()[:32]
+
+    def may_have_work_within(self, seconds: float) -> bool:
+        """Return whether anything may be due within `seconds`. PostgreSQL plans this much faster than `find_work`."""
+        if self.bookmarks.has_old_snapshot:  # The query would read the dead rows, so assume that there is work.
+            return True
+        # The three parts of the statement, for entries, commands and erasures, take the same parameters.
+        return bool(self._rows(_ANY_DUE, [self.destination, self.timestamp(seconds=seconds)] * 3))
+
+    def find_work(self, limit: int) -> Work:
+        """Read the `limit` oldest due entries, and return them unsorted. A poll of an idle outbox needs only this."""
+        source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
+        after_bookmark = self._after_bookmark()
+        if after_bookmark:  # Only the index `orbit_outbox_due` can begin a read at the bookmark.
+            source = f"{ENTRY_TABLE} WHERE {_PENDING_BY_AGE}{after_bookmark} AND next_attempt_at <= %s"
+        return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}")
+
+    def find_backlog(self, order: Order, limit: int) -> Work:
+        """Read the due entries that come first in `order`, without reading the rest of a backlog."""
+        vendor = self.connection.vendor
+        table, pending = self._on_mysql_by_index(_DUE_INDEXES), self._in_backlog()
+        if vendor == "sqlite" and order == BY_PRIORITY:
+            table = self.by_index("orbit_outbox_urgent")  # Without statistics, SQLite would sort the whole backlog.
+        elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
+            pending = _PENDING_BY_AGE + self._after_bookmark()
+        ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
+        # `fairness_hash` combines an entry's queue and fairness key. So the backlog has several queues or keys if its
+        # lowest hash is below its highest. The search begins after BEFORE_ALL_KEYS, which is below every real hash.
+        keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
+        return self._work(
+            f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._limit_clause(limit)}",
+            keys_differ=f"({keys} LIMIT 1) < ({keys} DESC LIMIT 1)",
+            key_values=[self.destination, BEFORE_ALL_KEYS] * 2,
+        )
+
+    def _work(self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = ()) -> Work:
+        """Read the due entries and the flags of `Work` with one statement.
+
+        `source` is the query for the entries, from its table on. `keys_differ` is the SQL for the flag `has_keys`, and
+        `key_values` are its parameters. The flags come in one extra row that has no ID.
+        """
+        now = self.timestamp()
+        statement = self._work_statement(source, keys_differ)
+        entry_values = [self.destination, now]
+        command_values = [self.destination, now, now]
+        erasure_values = [self.destination, now]
+        rows = self._rows(statement, [*entry_values, *command_values, *key_values, *erasure_values])
+
+        flag_row = next(row for row in rows if row[0] is None)
+        has_commands, has_keys, has_erasures = flag_row[-3:]
+        due = [Entry._make(row[:-3]) for row in rows if row[0] is not None]
+        if self.connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
+            due = [entry._replace(attempts=int(entry.attempts)) for entry in due]
+        return Work(due, bool(has_commands), bool(has_keys), bool(has_erasures))
+
+    def _work_statement(self, source: str, keys_differ: str) -> str:
+        """Return the union of the entries and the row of flags. The flags are the last three columns of every row."""
+        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures"
+        entries = f"(SELECT {self._entry_columns()}, {flags} FROM {source})"
+        # SQLite allows no parentheses around a part of a union, so it gets a subquery. The other databases do not,
+        # because MariaDB would store that subquery in a temporary table on disk.
+        if self.connection.vendor == "sqlite":
+            entries = f"SELECT * FROM {entries}"
+        commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
+        erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
+        flag_values = f"{commands}, {keys_differ}, {erasures}"
+        return f"{entries} UNION ALL SELECT {'NULL, ' * len(Entry._fields)}{flag_values}"
+
+    def _entry_columns(self) -> str:
+        """Return the SQL for the fields of `Entry`."""
+        size = "LENGTH(CAST(request AS BLOB))" if self.connection.vendor == "sqlite" else "OCTET_LENGTH(request)"
+        computed = {
+            "request": f"CASE WHEN {size} <= {SMALL_REQUEST_BYTES} THEN request ELSE '' END AS small_request",
+            "request_bytes": f"{size} AS request_bytes",
+            "is_canceled": "canceled_at IS NOT NULL AS is_canceled",
+        }
+        return ", ".join(computed.get(name) or self.connection.ops.quote_name(name) for name in Entry._fields)
+
+    def still_pending(self, ids: Sequence[int]) -> list[Entry]:
+        """Return those of the entries that are pending."""
+        if not ids:
+            return []
+        source = f"{self.by_index('PRIMARY')} WHERE id IN ({id_list(ids)})"
+        rows = self.execute(f"SELECT state, {self._entry_columns()} FROM {source}")
+        return [Entry._make(row) for state, *row in rows if state == "PENDING"]
+
+    def first_that_fit(self, entries: Sequence[Entry]) -> list[Entry]:
+        """Return the first entries that fit into one request, at least one, with their large requests read."""
+        chosen: list[Entry] = []
+        bytes_left = BODY_BYTES_MAX - ROW_BYTES
+        for entry in entries:
+            bytes_left -= entry.request_bytes + ROW_BYTES
+            if chosen and bytes_left < 0:
+                break
+            chosen.append(entry)
+        unread = [entry.id for entry in chosen if not entry.request]
+        if not unread:
+            return chosen
+        requests = dict(
+            self.execute(f"SELECT id, request FROM {self.by_index('PRIMARY')} WHERE id IN ({id_list(unread)})")
+        )
+        return [entry._replace(request=requests.get(entry.id, entry.request)) for entry in chosen]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
-        """The ID and the fairness hash of the pending entries whose hash follows `after`, and whether each is due.
+        """Return the ID and the fairness hash of pending entries with a hash above `after`, and whether each is due."""
+        statement = (
+            f"SELECT id, fairness_hash, next_attempt_at <= %s {self._keys_after()}"
+            f" ORDER BY fairness_hash, next_attempt_at, id {self._limit_clause(limit)}"
+        )
+        return self._rows(statement, [self.timestamp(), self.destination, after])
 
-        Entries that are not due are returned too, because skipping them could take a scan of the whole backlog.
+    def postpone(self, due_at_by_id: Mapping[int, Timestamp]) -> None:
+        """Set when these entries are due, if they are still pending."""
+        changes = {entry_id: {"next_attempt_at": due_at} for entry_id, due_at in due_at_by_id.items()}
+        statements.update_where(self.connection, changes, "state = 'PENDING'")
 
-        The *fairness hash* is a column that combines an entry's queue and fairness key. The result is in its order.
+    def record_outcomes(self, changes: Mapping[int, Changes], *, tombstones: Collection[int]) -> None:
+        """Set columns, by entry ID, in those of the entries that are still pending.
+
+        An entry that was canceled during the request stays pending, because only its tombstone's answer is final.
         """
+        now = {"updated_at": self.timestamp()}
+        calls = {entry_id: new | now for entry_id, new in changes.items() if entry_id not in tombstones}
+        canceled = {entry_id: new | now for entry_id, new in changes.items() if entry_id in tombstones}
+        statements.update_where(self.connection, calls, "state = 'PENDING' AND canceled_at IS NULL")
+        statements.update_where(self.connection, canceled, "state = 'PENDING'")
 
-    def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
-        """Read a debounce group's oldest pending entries, its newest sent one, and one that is being canceled.
+    def delete(self, ids: Sequence[int]) -> int:
+        """Delete the entries, of which there is at least one, and return how many rows were deleted."""
+        statements.delete_tags_and_places(self.connection, ids)
+        return statements.delete(self.connection, ids)
 
-        An entry that is being canceled is read only if a relay has tried to send it. The result is sorted by ID. One
-        statement must read them all, so that an entry that changes its state meanwhile is not missed.
-        """
-
-    def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
-        """The IDs of those entries that must wait for an earlier cancel of a unique or debounced task in their queue.
-
-        Each comes with whether one of those cancels is postponed, which means that it is not due yet.
-        """
-
-    def update_pending(self, changes: Mapping[int, dict[str, object]]) -> None:
-        """Set columns, by entry ID, in those of the entries that are pending."""
-
-    def update_untried(self, changes: Mapping[int, dict[str, object]]) -> None:
-        """Set columns, by entry ID, in those of the entries that are pending and have no attempts."""
+    def execute(self, statement: str, *values: Any) -> list[Any]:
+        return self._rows(statement, list(values))
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
-        """The time that is `seconds` from now."""
+        """Return the time that is `seconds` from now, as a parameter of a statement."""
+        return self.moment(self.now() + timedelta(seconds=seconds))
+
+    def moment(self, value: datetime) -> Timestamp:
+        """Convert a datetime to a parameter of a statement."""
+        adapted: Timestamp = self.connection.ops.adapt_datetimefield_value(value)
+        return adapted
+
+    def microseconds(self, stored: datetime) -> int:
+        """Convert a stored time to microseconds since 1970. If a local time is ambiguous, choose the later one."""
+        if stored.tzinfo is None:  # Without USE_TZ, the connection has no time zone, and the time is the process's.
+            stored = stored.replace(tzinfo=self.connection.timezone, fold=1)
+        return max(0, (stored.astimezone(UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))
+
+    def _keys_after(self) -> str:
+        """Return the FROM and WHERE clauses for a destination's pending entries above a fairness hash."""
+        table = self.by_index("orbit_outbox_by_key")
+        return f"FROM {table} WHERE {self._in_backlog()} AND fairness_hash > %s{self._seek_hint()}"
+
+    def _in_backlog(self) -> str:
+        """Return the condition for a destination's pending entries.
+
+        Its values are hidden from PostgreSQL's planner, which would expect few entries and sort them all.
+        """
+        if self.connection.vendor == "postgresql":
+            # `state <> 'SENT'` is redundant, but the planner uses the partial indexes only if it sees their condition.
+            pending = "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
+            return pending + self._after_bookmark()
+        return "state = 'PENDING' AND destination = %s"
+
+    def _after_bookmark(self) -> str:
+        """Return a further condition that skips dead rows, or an empty string if there is no bookmark.
+
+        The value is in a subquery, because with a plain value PostgreSQL would expect few rows, and sort them.
+        """
+        start = self.bookmarks.place("pending", self._find_bookmark)
+        return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
+
+    def _find_bookmark(self, previous: str | None) -> str:
+        """Return the due time at which the pending entries begin. `Bookmarks` calls this to move the bookmark.
+
+        It ignores `previous`, the last bookmark, and reads from the start of the index. The project's transactions can
+        take any time to commit, so an entry can still appear before that bookmark.
+        """
+        first = (
+            f"SELECT next_attempt_at FROM {ENTRY_TABLE} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
+        )
+        latest = self.timestamp(seconds=-_USUAL_COMMIT_SECONDS)
+        ((start,),) = self._rows(f"SELECT LEAST(({first}), %s)::text", [self.destination, latest])
+        return str(start)
+
+    def _limit_clause(self, limit: int) -> str:
+        """Return a LIMIT clause. If a subquery hides it, PostgreSQL assumes a tenth of the rows and avoids a sort."""
+        return f"LIMIT (SELECT {limit:d})" if self.connection.vendor == "postgresql" else f"LIMIT {limit:d}"
+
+    def _seek_hint(self) -> str:
+        """Return a further condition for MySQL, which is always true and names a column that is in no index.
+
+        If an index has all the columns of a query, MariaDB may read all pending entries in it instead of seeking a
+        range. With this condition, no index has all the columns.
+        """
+        return " AND LENGTH(task_id) >= 0" if self.connection.vendor == "mysql" else ""
+
+    def by_index(self, name: str, table: str = ENTRY_TABLE) -> str:
+        return statements.by_index(self.connection, name, table)
+
+    def _on_mysql_by_index(self, names: str) -> str:
+        """Return the table's name. On MySQL, force one of these indexes, which are separated by commas."""
+        return f"{ENTRY_TABLE} FORCE INDEX ({names})" if self.connection.vendor == "mysql" else ENTRY_TABLE
+
+    def _rows(self, statement: str, values: list[Any]) -> list[Any]:
+        with self.connection.cursor() as cursor:
+            cursor.execute(statement, values)
+            return list(cursor.fetchall()) if cursor.description else []

@@ -43,6 +43,14 @@ class CancelRequest(NamedTuple):
         )
 
 
+class CancelAnswer(NamedTuple):
+    """Orbit's answer to one CancelRequest. If all fields are None, the cancel has been delivered."""
+
+    refusal: str | None = None  # why the cancel, or a part of it, was refused
+    pending: str | None = None  # DEFERRED or UNFINISHED, if it has to be sent again
+    refusal_code: str | None = None  # the refusal's error code, unless it is FAILED_PRECONDITION
+
+
 def payload_of(reason: str | None, **members: str | bool) -> Payload:
     """Return the payload of the cancel of a tree. Members that are false are left out."""
     return {"tree": {"reason": reason, **{name: value for name, value in members.items() if value}}}
@@ -60,6 +68,11 @@ def request_of(reference: str, payload: str) -> CancelRequest:
         calls=(reference,) if tree.get("one_call") else (),
         tags=(tree["tag"],) if "tag" in tree else (),
     )
+
+
+def reason_in(payload: str) -> str | None:
+    """Return the reason of a stored cancel, or None if it has none that this release can read."""
+    return None if unknown_part(payload) else request_of("", payload).reason
 
 
 def is_tree(payload: str) -> bool:

@@ -210,9 +210,9 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     sequence_places.require_other_key_than_ancestors(request, parent)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, debounce_group)
-    # The task is canceled on arrival if its parent's whole tree was canceled, or if a standing cancel covers it.
+    # The task is canceled on arrival if it is a tombstone, or if a cancel of its tree or a standing cancel covers it.
     tree_cancel = None if request.undo else cancel_of_late_child(parent)
-    canceled_by = tree_cancel or _covering_cancel(snapshot, submission, task)
+    canceled_by = submission.canceled_by or tree_cancel or _covering_cancel(snapshot, submission, task)
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
         return Accepted(receipt, task=None, has_joined=True)

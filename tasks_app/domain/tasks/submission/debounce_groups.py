@@ -7,6 +7,8 @@ A submit locks the row of its group and then the group's newest task. The first 
 second decides the race with a worker that starts the task. Nothing else updates a group: it is over as soon as its
 newest task has started or ended. The tasks of the next group *follow* one that has started, which means that claims
 wait for its end (`claims/earlier_runs.py`). See docs/internals/decisions/debounce.md.
+
+A call from an outbox can arrive after a later one. If that one's task is still waiting, it replaces the late call.
 """
 
 import hashlib
@@ -18,6 +20,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.cancels.merged_calls import MergingCall
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.submission.values import KeyTaken, NewTask
@@ -25,6 +28,7 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.rules.debounce import OpenGroup
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import HintKind
+from tasks_app.shared.outbox.rows import Position
 from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 
 
@@ -34,6 +38,21 @@ class GroupRow(NamedTuple):
     burst_id: str
     task_id: str  # the group's newest task
     began_at: int  # when the group's first call was made
+    # The position of the group's latest call that came from an outbox.
+    outbox_id: str | None = None
+    outbox_position: int | None = None
+    written_at: int | None = None
+
+    @property
+    def position(self) -> Position | None:
+        if self.outbox_id is None or self.outbox_position is None or self.written_at is None:
+            return None
+        return Position(self.outbox_id, self.outbox_position, self.written_at)
+
+
+class _Replacement(NamedTuple):
+    successor_id: str
+    actor: Actor | None  # who has made the arriving call; None for the credential
 
 
 class DebounceGroups:
@@ -41,14 +60,18 @@ class DebounceGroups:
 
     def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
         """`tasks` has the locked rows of the groups' newest tasks, except those that were pruned."""
-        self.replaced: dict[str, NewTask] = {}  # id of a replaced task -> the task that replaces it
+        self.replaced: dict[str, _Replacement] = {}  # by the id of the replaced task
+        self.merging_calls: list[MergingCall] = []
         self.follows: dict[str, str | None] = {}  # id of a new task -> the started task that it must wait for
         self._tasks = tasks
         self._last_started: dict[str, str | None] = {}  # by group
         self._stored: set[str] = set()  # the groups that already have a row
         self._open: dict[str, OpenGroup] = {}  # the groups whose newest task can still be replaced
         self._changed: dict[str, GroupRow] = {}  # the rows that `store` must write
-        for group_id, task_id, began_at in locked:
+        self._positions: dict[str, Position | None] = {}  # by group
+        for row in locked:
+            group_id, task_id, began_at, *_ = row
+            self._positions[group_id] = row.position
             self._stored.add(group_id)
             task = tasks.get(task_id)
             if task is None:
@@ -63,20 +86,28 @@ class DebounceGroups:
         return None if group_id is None else self._open.get(group_id)
 
     def add(self, new: NewTask) -> None:
-        """Makes an admitted task the newest of its group, if it is debounced."""
+        """Adds an admitted task to its group, if it is debounced. It becomes the newest, unless it is late."""
         group_id = _group_id(new.submission.request)
         debounce = new.submission.request.debounce
         if group_id is None or debounce is None:
             return
+        submission, task, _ = new
+        group, latest_position = self._open.get(group_id), self._positions.get(group_id)
+        if group is not None and submission.position is not None and submission.position.precedes(latest_position):
+            self.replaced[task.task_id] = _Replacement(group.task_id, submission.actor)
+            self.merging_calls.append(MergingCall(group.task_id, group.task_id, task.task_id, task.tags))
+            return
         # A new group begins at the time of the call. That is earlier than now if the call has waited in an outbox.
-        began_at = new.task.available_at - debounce.wait_ms * US_PER_MS
-        group = self._open.get(group_id)
+        began_at = task.available_at - debounce.wait_ms * US_PER_MS
         if group is not None:
-            self.replaced[group.task_id] = new
+            self.replaced[group.task_id] = _Replacement(task.task_id, submission.actor)
+            self.merging_calls.append(MergingCall(group.task_id, task.task_id, task.task_id, task.tags))
             began_at = group.began_at
-        self.follows[new.task.task_id] = self._last_started.get(group_id)
-        self._open[group_id] = OpenGroup(new.task.task_id, began_at, new.task.available_at)
-        self._changed[group_id] = GroupRow(group_id, new.task.task_id, began_at)
+        # A direct call keeps the position, so that it is not replaced by a call that is older than its predecessor.
+        position = self._positions[group_id] = submission.position or latest_position
+        self.follows[task.task_id] = self._last_started.get(group_id)
+        self._open[group_id] = OpenGroup(task.task_id, began_at, task.available_at)
+        self._changed[group_id] = GroupRow(group_id, task.task_id, began_at, *(position or ()))
 
     def store(self, tx: Tx) -> None:
         """Writes the changed groups. Raises KeyTaken if a concurrent submit has inserted one of them first.
@@ -89,24 +120,24 @@ class DebounceGroups:
             insert = tx.dialect.insert_ignore(insert_statement("orbit_burst", GroupRow._fields, absent))
             if tx.execute(*insert) != len(absent):
                 raise KeyTaken
-        update = "UPDATE orbit_burst SET task_id = %s, began_at = %s WHERE burst_id = %s"
+        update = (
+            f"UPDATE orbit_burst SET {', '.join(f'{name} = %s' for name in GroupRow._fields[1:])} WHERE burst_id = %s"
+        )
         stored = [row for row in changed if row.burst_id in self._stored]
-        tx.script([(update, [row.task_id, row.began_at, row.burst_id]) for row in stored])
+        tx.script([(update, [*row[1:], row.burst_id]) for row in stored])
 
     def cancel_replaced(self, ledger: Ledger, inserted: Mapping[str, TaskRow], credential: Actor) -> None:
         """Cancels the replaced tasks. Some may be among those that this transaction has `inserted`."""
         rows = {**self._tasks, **inserted}
-        # Each value is the `NewTask` that replaces the task: its submission, its task, and an unused third field.
-        for task_id, (submission, successor, _) in self.replaced.items():
+        for task_id, (successor_id, actor) in self.replaced.items():
             row = rows[task_id]
-            data = {"superseded_by": successor.task_id}
+            data = {"superseded_by": successor_id}
             # A worker may have reserved the task, and must drop it.
             ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
             # `superseded_by` goes both into the event (`data`) and into the task's column of that name (`changes`).
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)
-            actor = submission.actor or credential
             # The audit entry takes the revision before the change, and `move` has already raised it.
-            ledger.write_audit(actor, "task.superseded", row, revision=row.revision - 1, data=data)
+            ledger.write_audit(actor or credential, "task.superseded", row, revision=row.revision - 1, data=data)
 
 
 def _to_follow_after(newest: TaskRow) -> str | None:
@@ -125,7 +156,7 @@ def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[Grou
     # Without the index hint, the database may scan a small table, and would then wait for the locks of other groups.
     index = tx.dialect.force_primary_key()
     rows = tx.rows(
-        f"SELECT burst_id, task_id, began_at FROM orbit_burst{index} WHERE burst_id IN"
+        f"SELECT {', '.join(GroupRow._fields)} FROM orbit_burst{index} WHERE burst_id IN"
         f" ({dialect.placeholders(group_ids)}) ORDER BY burst_id{tx.dialect.for_update()}",
         group_ids,
     )

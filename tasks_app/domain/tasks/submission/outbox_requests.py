@@ -1,7 +1,7 @@
 """Turns a request that a Django project has stored in its outbox into a submission, or into a schedule's task.
 
 A stored request differs from that of the HTTP API in one member: it has `queue`, a name or an ID, instead of
-`queue_id`. This module replaces that member, and leaves the JSON text of the others unchanged.
+`queue_id`. A relay replaces that member itself, and a recovery has it replaced here. The others keep their text.
 """
 
 import json
@@ -18,48 +18,53 @@ from tasks_app.errors import AlreadyExists, InvalidArgument
 from tasks_app.ids import is_id
 from tasks_app.rules.submission_request import SubmitRequest, check_idempotency_key, digest, read_task
 from tasks_app.shared.outbox.erasures import ERASED
-from tasks_app.wire.strict_json import parse_document
+from tasks_app.wire.strict_json import JsonNode, parse_document
 
 
 def submission_of(principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
     """Validates an entry as the HTTP API would. `known` caches the ids of queues by name. Raises OrbitError."""
     check_idempotency_key([key])
-    submit = read_request(request, queue_id_of=partial(_queue_id, principal, known))
+    submit = read_request(request, queue_id_of=partial(queue_id_in, principal, known))
     return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
 
 
 def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRequest:
     """Parses a stored request. `queue_id_of` resolves the name of its queue. Raises OrbitError."""
-    return read_task(parse_document(_as_object(_members(request, queue_id_of))))
-
-
-def plan_task_of(principal: Principal, request: str) -> str:
-    """Returns the request as the `task` in the definition of a schedule (a *plan*). Raises OrbitError."""
-    members = _members(request, partial(_queue_id, principal, queues_by_name(principal.namespace_id)))
-    # This token marks a task that may have run before a restore. The runs of a new definition are all in the future.
-    members.pop("restore_token", None)
-    # The SDK puts `queue_id` first. With the same order, a definition has the same text whichever way it arrives.
-    return _as_object({"queue_id": members["queue_id"], **members})
-
-
-def _members(request: str, queue_id_of: Callable[[str], str]) -> dict[str, str]:
-    """Returns the raw JSON of each of the request's members, with `queue` replaced by `queue_id`."""
     document = parse_document(request)
-    members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
-    if ERASED in members:  # The project has replaced the stored request with a marker.
-        raise InvalidArgument("its task had already ended, and its sensitive arguments were erased")
+    members = _members(document)
     queue = json.loads(members.pop("queue", "null"))
     if not isinstance(queue, str):
         raise InvalidArgument.about("queue", "must be the name or the id of a queue")
-    members["queue_id"] = json.dumps(queue_id_of(queue))
-    return members
+    return read_stored_task(parse_document(_as_object({**members, "queue_id": json.dumps(queue_id_of(queue))})))
+
+
+def read_stored_task(task: JsonNode) -> SubmitRequest:
+    """Parses a stored request that already has its `queue_id`. Raises OrbitError."""
+    try:
+        return read_task(task)
+    except InvalidArgument:
+        if ERASED in _members(task):  # The project has replaced the payload with a marker.
+            raise InvalidArgument("its task had already ended, and its sensitive arguments were erased") from None
+        raise
+
+
+def plan_task_of(task: JsonNode) -> str:
+    """Returns a stored request with its `queue_id` as the `task` in the definition of a schedule (a *plan*)."""
+    members = _members(task)
+    # This token marks a task that may have run before a restore. The runs of a new definition are all in the future.
+    members.pop("restore_token", None)
+    return _as_object(members)
+
+
+def _members(document: JsonNode) -> dict[str, str]:
+    return {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
 
 
 def _as_object(members: dict[str, str]) -> str:
     return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"
 
 
-def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
+def queue_id_in(principal: Principal, known: dict[str, str], name: str) -> str:
     """Returns the id of a queue, creating the queue if necessary. An unknown id never becomes a new queue's name."""
     if name in known:
         return known[name]

@@ -78,15 +78,11 @@ def _accept_in(
 
 def _merging_calls(snapshot: admission.Snapshot) -> list[MergingCall]:
     """Returns the admitted calls that have replaced a debounced task or joined a unique one."""
-    replacing = [
-        MergingCall(replaced_id, new.task.task_id, new.task.task_id, new.task.tags)
-        for replaced_id, new in snapshot.debounce_groups.replaced.items()
-    ]
     joining = [
         MergingCall(receipt.task_id, receipt.task_id, reference_of(key), submission.request.tags)
         for key, (submission, receipt) in snapshot.unique_keys.joined.items()
     ]
-    return replacing + joining
+    return snapshot.debounce_groups.merging_calls + joining
 
 
 def _accept_with_retries(

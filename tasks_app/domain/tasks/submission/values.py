@@ -12,6 +12,7 @@ from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.errors import OrbitError
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.shared.outbox.rows import Position
 from tasks_app.states import Action
 
 
@@ -46,6 +47,8 @@ class Submission:
     plan_id: str | None = None  # the recurring schedule that submits the task, if any
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
+    position: Position | None = None  # in that outbox; it decides between debounced calls
+    canceled_by: Order | None = None  # for a tombstone: the cancel that was made while it was in the outbox
     # With these hooks, a replay marks its original and a schedule records its run in the same transaction. They do not
     # run for a duplicate. `before_insert` runs while only the key is locked, and refuses the submission if it raises.
     before_insert: Callable[[Tx, TaskView], None] | None = None

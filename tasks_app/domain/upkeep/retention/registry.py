@@ -15,6 +15,7 @@ unique keys       no period                                   the task that has 
 joined calls      TASKS                     the call          the task is deleted
 merged calls      one day                   the task's end
 merges            one day                   the task's end
+positions         AUDIT                     the schedule's last change from an outbox
 audit             AUDIT                     the entry
 submission audit  SUBMISSION_AUDIT          the entry         the task has ended
 cancels           AUDIT                     the creation of the standing cancel
@@ -119,6 +120,13 @@ _BUILT_IN_KINDS = (
     ),
     simple_kinds.expiring_with_shared_task("merged calls", "orbit_merged_call", "row_id"),
     simple_kinds.expiring_with_shared_task("merges", "orbit_merge", "merge_id"),
+    Kind(
+        "positions",
+        lambda: settings.ORBIT.retain_audit_days,
+        simple_kinds.find_schedule_positions,
+        simple_kinds.delete_schedule_positions,
+        Scan.ONCE_PER_REVISIT,
+    ),
     expiring_by_age("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days),
     Kind(
         "submission audit",

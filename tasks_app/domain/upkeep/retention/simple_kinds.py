@@ -43,6 +43,17 @@ def expiring_by_age_after_task(name: str, table: str, id_column: str, days: Call
     return Kind(name, days, find, deleting_from(table, id_column), Scan.FROM_LAST_ROUND)
 
 
+def find_schedule_positions(tx: Tx, after: str, cutoff: int, size: int) -> Found:
+    """Finds the positions of schedules that have not changed since the cutoff. The IDs are hashes, so all are read."""
+    select = "SELECT schedule_id, updated_at FROM orbit_schedule_position WHERE schedule_id > %s ORDER BY schedule_id"
+    rows = tx.rows(f"{select} LIMIT {size}", [after])
+    return Found([row_id for row_id, updated_at in rows if updated_at < cutoff], queries.last_id_if_full(rows, size))
+
+
+def delete_schedule_positions(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
+    return queries.delete_rows(tx, "orbit_schedule_position", "schedule_id", row_ids, f"updated_at < {cutoff:d}")
+
+
 def deleting_from(table: str, id_column: str, where: str = queries.ANY_ROW) -> Callable[[Tx, Sequence[Any], int], int]:
     """Returns a `Kind.delete` for rows on which no other rows depend."""
     return lambda tx, row_ids, cutoff: queries.delete_rows(tx, table, id_column, row_ids, where)

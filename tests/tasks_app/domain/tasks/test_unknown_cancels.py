@@ -11,7 +11,7 @@ from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.retries import RetryPolicy
-from tasks_app.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest
+from tasks_app.shared.outbox.tree_cancels import CancelAnswer, CancelRequest
 from tasks_app.states import Finding, TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.inquiries import ATOMIC, RECONCILES, Worker, let_pass

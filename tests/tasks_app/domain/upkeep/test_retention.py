@@ -52,6 +52,7 @@ def test_periods_are_those_of_the_settings(database: None, settings: Any) -> Non
         "submission audit": 30,
         "bulk": 400,
         "cancels": 400,
+        "positions": 400,
         "throughput": 14,
         "task logs": 7,
         "bursts": 0,

@@ -9,7 +9,7 @@ import json
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.messages import SECRECY, Message, Secrecy
 from orbit_sdk.contrib.celery.models import Delivery
-from orbit_sdk.contrib.django.models import CANCELED, OutboxState
+from orbit_sdk.contrib.django.models import OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.errors import NotFound
 
@@ -26,7 +26,7 @@ def may_run_again(client: OrbitClient, delivery: Delivery) -> bool:
     # A delivery with a task ID has reached Orbit, so its entry no longer matters.
     entry = None if delivery.task_id else entries.find(delivery.reference)
     if entry is not None and entry.state != OutboxState.SENT:
-        return entry.error_code != CANCELED
+        return not entry.has_ended_canceled
     # The reference finds the first task, and `task_id` is the latest replay. A replay needs the payload.
     return any(_has_payload(client, task_id) for task_id in (delivery.task_id, delivery.reference) if task_id)
 

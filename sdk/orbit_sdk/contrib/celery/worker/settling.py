@@ -37,7 +37,7 @@ from orbit_sdk.contrib.celery.worker import erasure, requests, results, time_lim
 from orbit_sdk.contrib.celery.worker.commits import Commit
 from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.tracing import Trace
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
@@ -162,13 +162,13 @@ class Settlement:
         """Settle a delivery whose outbox entry has not reached Orbit. End it if that was canceled or refused."""
         delivery = self._delivery
         # The entry has yet to be sent, or its cancel is not final yet.
-        if entry.state == OutboxState.PENDING or entry.error_code == CANCELING:
+        if entry.state == OutboxState.PENDING:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))
             # The token keeps the tasks that this ending sends from running twice after a restore.
             with inheriting(RestoredEntries(self._client).token_of(entry.request, entry.created_at)):
-                if entry.error_code == CANCELED:
+                if entry.has_ended_canceled:
                     requests.revoke(request, delivery, "revoked")
                 else:
                     requests.fail(request, delivery, TaskError(f"{entry.error_code}: {entry.error_message}"))

@@ -103,7 +103,6 @@ class _CallbackRows:
         self._connection = connections[alias]
         self._digests: list[str] = []  # the `key_digest` of each entry
         self._command_ids: list[int] = []
-        self._digests_by_debounce_group: dict[str, list[str]] = {}
         self._destinations: set[str] = set()
 
     @contextmanager
@@ -120,26 +119,14 @@ class _CallbackRows:
             cancels.stored.disconnect(self._note_cancels, self._connection)
 
     def postpone(self) -> None:
-        """Date the rows in the future.
-
-        A debounced entry also leaves its debounce group (the column `burst`) until `release`. The date alone would not
-        postpone it, because within a group, relays send or supersede even the entries that are not due.
-        """
+        """Date the rows in the future."""
         for entries in self._entries(self._digests):
-            for digest, group, destination in entries.values_list("key_digest", "burst", "destination"):
-                self._destinations.add(destination)
-                if group is not None:
-                    self._digests_by_debounce_group.setdefault(group, []).append(digest)
-            if self._digests_by_debounce_group:
-                entries.update(burst=None)
+            self._destinations.update(entries.values_list("destination", flat=True))
         self.make_due_in(HOLD_SECONDS)
 
     def release(self) -> None:
-        """Return the entries to their debounce groups, make all rows due now, and wake the relay."""
+        """Make all rows due now, and wake the relay."""
         with transaction.atomic(self._alias):
-            for group, digests in self._digests_by_debounce_group.items():
-                for entries in self._entries(digests):
-                    entries.update(burst=group)
             self.make_due_in(0)
             for destination in self._destinations:
                 wake_relay_on_commit(self._alias, destination)

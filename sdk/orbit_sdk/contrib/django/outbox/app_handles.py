@@ -18,7 +18,7 @@ from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox import schedule_changes
 from orbit_sdk.contrib.django.outbox.calls import write_call, write_calls
@@ -172,10 +172,9 @@ class OutboxHandle(TaskHandle[Any]):
 
 def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
     """Return the state of a task that is only in the outbox, or None if Orbit has accepted or refused it."""
-    if entry.superseded_by or entry.error_code == CANCELED:
+    if entry.has_ended_canceled:
         return TaskState.CANCELED
-    # CANCELING marks an entry whose cancel no relay has delivered yet. Its task still counts as waiting.
-    if entry.state != OutboxState.PENDING and entry.error_code != CANCELING:
+    if entry.state != OutboxState.PENDING:  # A canceled entry counts as waiting until its tombstone is sent.
         return None
     task = outbox.decode_request(entry.request)
     starts_later = task.available_at is not None and task.available_at > datetime.now(UTC)

@@ -10,7 +10,7 @@ Saving a model instance for each call of a bulk enqueue would be slow, so `add_m
 in TASKS.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
@@ -30,7 +30,6 @@ from orbit_sdk.encoding.trace_context import current_traceparent
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.outbox.bursts import superseded_columns
 from orbit_sdk.shared.outbox.erasures import is_sensitive
 from orbit_sdk.shared.outbox.sequences import sequence_key_in
 from orbit_sdk.tasks.batches import prefix_call_index
@@ -211,11 +210,10 @@ def _insert_unless_taken(
             stored = outbox.get_or_insert(model, alias)
             if stored is not model:  # Otherwise `get_or_insert` has inserted the model.
                 rival_by_key[model.key] = stored
-    last_key_by_group = {
-        entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in rival_by_key
-    }
-    inserted = [entry for entry in ordered if entry.key not in rival_by_key]
-    _supersede_overtaking(inserted, last_key_by_group, alias)
+    if ordered is not entries:
+        _number_in_order_of_calls(
+            [entry for entry in entries if entry.keys.burst and entry.key not in rival_by_key], alias
+        )
     return rival_by_key
 
 
@@ -237,20 +235,14 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
     return sorted(with_due_times, key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
 
 
-def _supersede_overtaking(inserted: Sequence[NewEntry], last_key_by_group: Mapping[str, str], alias: str) -> None:
-    """Mark entries as superseded if they were inserted after the last call of their debounce group.
-
-    The last call of a group must win, and relays treat the highest ID as the last call. But `_in_lock_order`
-    can give an earlier call a higher ID, which would then run instead.
-    """
-    inserted_keys: set[str] = set()
-    for entry in inserted:
-        debounce_group = entry.keys.burst
-        if debounce_group is not None and last_key_by_group[debounce_group] in inserted_keys:
-            last_key = last_key_by_group[debounce_group]
-            row = OutboxEntry.objects.using(alias).filter(key_digest=outbox.digest_of(entry.key))
-            row.update(**superseded_columns(outbox.digest_of(last_key)))
-        inserted_keys.add(entry.key)
+def _number_in_order_of_calls(debounced: Sequence[NewEntry], alias: str) -> None:
+    """Give debounced entries their IDs as positions, in the order of the calls, which `_in_lock_order` has changed."""
+    if len({entry.keys.burst for entry in debounced}) == len(debounced):  # No two of them compete.
+        return
+    stored = _stored([entry.key for entry in debounced], alias)
+    for entry, position in zip(debounced, sorted(row.pk for row in stored.values()), strict=True):
+        stored[entry.key].position = position
+    OutboxEntry.objects.using(alias).bulk_update(stored.values(), ["position"], batch_size=ROWS_PER_STATEMENT)
 
 
 def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:

@@ -1,9 +1,8 @@
 """Stores the cancels of several tasks with three statements, in the caller's transaction.
 
-A caller first reads the tasks' outbox entries with `find_entries`, and passes them to `store`. That function gives the
-unsent entries the state REFUSED and the error code CANCELING, so that no relay sends them. It also inserts a cancel
-command for each task, which a relay delivers. Even an unsent entry needs a command, because a relay may be sending it
-at this moment.
+A caller first reads the tasks' outbox entries with `find_entries`, and passes them to `store`. That function marks the
+unsent entries as canceled, so that relays send them as tombstones. It also inserts a cancel command for each task. Even
+an unsent entry needs a command, because a relay may be sending it at this moment.
 
 Callers pass at most `CANCELS_MAX` (`shared/outbox/commands.py`) tasks at a time.
 """
@@ -15,13 +14,13 @@ from django.db import connections
 from django.dispatch import Signal
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState
+from orbit_sdk.contrib.django.models import OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.shared.outbox import tree_cancels
-from orbit_sdk.shared.outbox.statements import by_index, id_list
-from orbit_sdk.shared.outbox.table import COMMAND_TABLE, ENTRY_TABLE
+from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
+from orbit_sdk.shared.outbox.statements import COMMAND_TABLE, ENTRY_TABLE, by_index, id_list
 
 # Announces new commands, because the plain SQL of `store` sends no `post_save`. `atomic/holds.py` receives it. The
 # sender is the connection, and the arguments are the commands' `references` and `created_at`.
@@ -68,7 +67,7 @@ def find_entries(references: Collection[str]) -> dict[str, Entry]:
 
 
 def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload | None, destination: str) -> None:
-    """Stop the tasks' unsent entries from being sent, and insert a cancel command for each task.
+    """Mark the tasks' unsent entries as canceled, and insert a cancel command for each task.
 
     `tasks` maps each reference or task ID to its entry, or to None. `destination` is for the tasks without an entry.
     `reason` is stored as the commands' payload. A `tree_cancels.Payload` cancels the tasks' descendants too.
@@ -94,9 +93,10 @@ def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload 
             # choosing an index by state instead.
             cursor.execute(
                 f"UPDATE {by_index(connection, 'PRIMARY')}"
-                " SET state = 'REFUSED', error_code = %s, error_message = %s, updated_at = %s"
-                f" WHERE id IN ({id_list(unsent_ids)}) AND (state <> 'SENT' AND error_code NOT IN (%s, %s)) IS TRUE",
-                [CANCELING, "The task was canceled before it left the outbox.", now, CANCELING, CANCELED],
+                " SET state = 'PENDING', canceled_at = %s, updated_at = %s, error_code = '', error_message = ''"
+                f" WHERE id IN ({id_list(unsent_ids)}) AND (state <> 'SENT' AND superseded_by IS NULL"
+                " AND (canceled_at IS NULL OR error_code = %s)) IS TRUE",
+                [now, now, CANCEL_REFUSED],
             )
         cursor.execute(
             f"INSERT INTO {COMMAND_TABLE} (reference, entry_id, destination, payload, next_attempt_at, created_at,"

@@ -12,16 +12,18 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
-from orbit_sdk.contrib.django.outbox.relay.command_relay import PERMANENT, CommandRelay, needs_upgrade
+from orbit_sdk.contrib.django.outbox.relay.remote import describe
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
-from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.shared.outbox import tree_cancels
-from orbit_sdk.tasks.controls import Refusal, already_signaled
+from orbit_sdk.shared.outbox.rows import Answer
+from orbit_sdk.tasks.controls import DirectControl, Refusal, already_signaled
 
 _log = logging.getLogger("orbit_sdk.outbox")
 
@@ -53,7 +55,7 @@ class OutboxControl:
             entry = self._entry_to_cancel()
             needs_relay = not is_autocommit or _is_unsent(entry)
             if needs_relay:
-                # This also keeps an unsent entry from being sent, and wakes a relay after the commit.
+                # This also keeps an unsent entry from running, and wakes a relay after the commit.
                 cancels.store({self._reference: entry}, payload, self._destination)
                 return None
             command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(payload))
@@ -105,8 +107,9 @@ class OutboxControl:
 
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
         """Return the error that the signal is certain to get, if that is known without asking Orbit."""
-        if entry is not None and entry.state == OutboxState.REFUSED:
-            message = f"the task cannot receive a signal: {entry.error_message}"
+        if entry is not None and _is_unsent(entry) and (entry.canceled_at or entry.state == OutboxState.REFUSED):
+            cause = entries.CANCELED_MESSAGE if entry.canceled_at else entry.error_message
+            message = f"the task cannot receive a signal: {cause}"
             return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
         # A signal cannot be sent again with another payload. Names are compared in Python, because the database's
         # collation may ignore case.
@@ -138,16 +141,37 @@ class OutboxControl:
             wake_relay_on_commit(self._alias, command.destination)
             return None
         try:
-            return CommandRelay(self._client(), using=self._alias, destination=command.destination).deliver(command)
+            task = self._send(command, entry.task_id if entry else None)
         except OrbitError as error:
             # PermissionDenied is not final here, because a relay's credential may allow what this process's does not.
-            is_permanent = isinstance(error, PERMANENT) and not isinstance(error, PermissionDenied)
-            if is_permanent and not needs_upgrade(error):  # The caller gets the refusal, so no relay must try again.
+            is_final = Answer.of_error(*describe(error)).is_final and not isinstance(error, PermissionDenied)
+            if is_final:  # The caller gets the refusal, so no relay must try again.
                 self._commands.filter(pk=command.pk).delete()
                 raise
             _log.info("A relay will deliver %s, because this process cannot: %s", command, error)
             wake_relay_on_commit(self._alias, command.destination)
             return None
+        self._commands.filter(pk=command.pk).delete()
+        return task
+
+    @without_retries()
+    def _send(self, command: OutboxCommand, task_id: str | None) -> Task | None:
+        """Make the request that a stored cancel or signal stands for. `task_id` is None if the task has no entry."""
+        client = self._client()
+        task_id = task_id or client.get_task(self._reference).task_id
+        if command.action == OutboxCommand.Action.SIGNAL:
+            DirectControl(client, task_id).signal(command.name, decode(command.payload, numbers=Numbers.LITERAL))
+            return None
+        request = tree_cancels.request_of(self._reference, command.payload)
+        if request.scope == "TASK":
+            return DirectControl(client, task_id).cancel(request.reason, children=False)
+        task = client.cancel_task_tree(
+            task_id, reason=request.reason, require_unfinished=request.require_unfinished, call=self._reference
+        )
+        if task.refused:
+            message = tree_cancels.out_of_scope_message(len(task.refused))
+            raise PermissionDenied(code="PERMISSION_DENIED", status=403, message=message)
+        return task
 
     def _has_pending_before(self, command: OutboxCommand) -> bool:
         return self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()

@@ -8,10 +8,6 @@ The backend and the App handles call this module in the caller's transaction. It
    waits for a relay to send it.
 4. Resending. `retry` makes an entry pending again after Orbit has refused it.
 
-The state REFUSED does not always mean that Orbit has refused an entry for good. An entry that was canceled before it
-was sent has that state too. Its error code is CANCELING until a relay has delivered the cancel, and then CANCELED, or
-CANCEL_REFUSED if the relay lacked the permission.
-
 The arguments `alias` and `using` name a database, and `backend` an alias in TASKS.
 """
 
@@ -26,9 +22,10 @@ from django.db import DatabaseError, IntegrityError, connections, router, transa
 from django.db.models import QuerySet
 from django.utils import timezone
 
+from orbit_sdk.client.repeating import poll_pauses
 from orbit_sdk.contrib.django.defining.priorities import possible_levels
 from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of, main_policy
-from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.outbox.places import add_places
@@ -43,15 +40,15 @@ from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error,
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import is_workflow_key, new_outbox_key
-from orbit_sdk.shared.outbox import erasures
+from orbit_sdk.shared.outbox import erasures, old_rows
 from orbit_sdk.shared.outbox.characters import escaped, is_character_error
-from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
+from orbit_sdk.shared.outbox.table import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.too_old import CODE as TOO_OLD
 from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 
-POLL_SECONDS = 0.1  # while waiting for an entry to be sent
+CANCELED_MESSAGE = "The task was canceled before it left the outbox."
 # The HTTP status for each code of a refusal, because an entry does not store it. Any other code gets 409.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
 # What a pending entry waits for, by the code of its last error. A WaitTimeout reports it.
@@ -241,7 +238,7 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
     yield different_members(stored.request, encode_request(task), stored.destination)
     if definition is None:
         return
-    if stored.state == OutboxState.REFUSED and stored.error_code not in (CANCELING, CANCELED):
+    if stored.state == OutboxState.REFUSED and not stored.has_ended_canceled:
         # A deploy may have corrected the option for which Orbit refused the entry. The entry still has the old one
         # and will not run, so the caller must get a conflict.
         return
@@ -367,11 +364,20 @@ def with_reference(reference: str) -> QuerySet[OutboxEntry]:
 
 
 def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
-    """Return the entries that are refused or canceled, without those that are superseded."""
-    refused = OutboxEntry.objects.using(alias).filter(state=OutboxState.REFUSED, destination=destination)
-    # A superseded entry has the lowest `fairness_hash`, BEFORE_ALL_KEYS, so that an index can skip it. One that was
-    # superseded before 1.10.0 lacks that hash, so `superseded_by` is tested too.
-    return refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None)
+    """Return the entries that Orbit has refused, including those that were canceled too."""
+    return _refused_by_orbit(OutboxEntry.objects.using(alias).filter(destination=destination))
+
+
+def resendable(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
+    """Return those of `entries` that Orbit has refused, and that nobody has canceled."""
+    # The last condition follows from the others. PostgreSQL needs it to use the index `orbit_outbox_refused`.
+    return _refused_by_orbit(entries).filter(canceled_at=None).exclude(error_code="CANCELED")
+
+
+def _refused_by_orbit(entries: QuerySet[OutboxEntry]) -> QuerySet[OutboxEntry]:
+    # A superseded entry has the lowest `fairness_hash`, BEFORE_ALL_KEYS, so that an index can skip it.
+    refused = entries.filter(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None)
+    return refused.exclude(error_code=old_rows.CANCELING)
 
 
 def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:
@@ -381,13 +387,15 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
     because entries are sent only after the commit.
     """
     deadline = None if timeout is None else time.monotonic() + timeout
+    pauses = poll_pauses(longest=0.25)
     while True:
         entry = find(reference)
         if entry is not None and entry.state == OutboxState.SENT:
             seconds_left = None if deadline is None else max(0.0, deadline - time.monotonic())
             return entry.task_id, seconds_left
-        # CANCELING is not final: a relay may have been sending the entry when it was canceled.
-        if entry is not None and entry.state == OutboxState.REFUSED and entry.error_code != CANCELING:
+        if entry is not None and entry.has_ended_canceled:
+            raise api_error(code="CANCELED", status=409, message=canceled_message(entry))
+        if entry is not None and entry.state == OutboxState.REFUSED:
             raise api_error(
                 code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message
             )
@@ -398,7 +406,12 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
             )
         if deadline is not None and time.monotonic() >= deadline:
             raise _still_in_outbox(reference, entry, timeout or 0.0)
-        time.sleep(POLL_SECONDS)
+        time.sleep(next(pauses))
+
+
+def canceled_message(entry: OutboxEntry) -> str:
+    """Return why an entry has ended without a task."""
+    return entry.error_message if entry.superseded_by else CANCELED_MESSAGE
 
 
 def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) -> WaitTimeout:
@@ -406,10 +419,7 @@ def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) 
     if entry is None:
         commit = "the commit of its transaction, which may have been rolled back"
         return WaitTimeout(reference, "not in the outbox", seconds, held_back_by="COMMIT", waits_for=commit)
-    code: str | None = entry.error_code
-    if code == CANCELING:  # The relay sends the cancel command instead of the entry, so the command has the error.
-        pending = OutboxCommand.objects.using(database()).filter(reference=reference, state=OutboxState.PENDING)
-        code = pending.order_by("id").values_list("error_code", flat=True).first()
+    code = entry.error_code
     if code in _WAITS_FOR_BY_CODE:
         return WaitTimeout(reference, "in the outbox", seconds, held_back_by=code, waits_for=_WAITS_FOR_BY_CODE[code])
     return WaitTimeout(reference, "in the outbox", seconds, held_back_by="manage.py orbit")
@@ -436,10 +446,7 @@ def retry(entry: OutboxEntry) -> bool:
 def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
-    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
-    # A debounced entry that a newer call has replaced is REFUSED too, and must stay so. It has the lowest possible
-    # `fairness_hash`, BEFORE_ALL_KEYS, so this condition excludes it in a way that can use an index.
-    refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)
+    refused = resendable(entries)
     count = refused.update(
         state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now, is_refusal_reported=None
     )

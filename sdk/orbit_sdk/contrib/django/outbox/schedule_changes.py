@@ -8,7 +8,6 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
-from orbit_sdk.shared.outbox import erasures, schedules
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 
@@ -28,8 +27,7 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
     OutboxCommand.objects.using(alias).create(
         reference=reference,
         destination=destination,
-        action=schedules.ACTION,
-        state=erasures.STATE,
+        action=OutboxCommand.Action.SCHEDULE,
         name=change.name,
         payload=json.dumps(members),
         next_attempt_at=now,

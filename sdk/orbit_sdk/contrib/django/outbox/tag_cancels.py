@@ -15,7 +15,7 @@ from django.db import transaction
 from django.db.models import Q
 
 from orbit_sdk.contrib.django.defining.payloads import read_payload
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState
+from orbit_sdk.contrib.django.models import OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag, tags_in
 from orbit_sdk.contrib.django.outbox.unsent_tagged import CURRENT, UnsentEntries
@@ -25,6 +25,7 @@ from orbit_sdk.models.tasks import Task
 from orbit_sdk.shared import follow_up_keys
 from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.commands import CANCELS_MAX
+from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.tag_search import CANCELABLE, TagSearch
@@ -68,7 +69,7 @@ def _find_targets(reader: TaskReader, tag: str, destination: str) -> list[tuple[
 def _unsent(tagged_entries: UnsentEntries, destination: str) -> tuple[list[str], dict[str, cancels.Entry]]:
     """Return the keys of the entries that can be canceled, and the entries by reference, oldest first."""
     states = (OutboxState.PENDING, OutboxState.REFUSED)
-    is_cancelable = Q(state__in=states) & ~Q(error_code__in=(CANCELING, CANCELED))
+    is_cancelable = Q(state__in=states) & (Q(canceled_at=None) | Q(error_code=CANCEL_REFUSED))
     # CURRENT limits the search to pending and refused entries that no newer debounced call has replaced.
     rows = sorted(tagged_entries.columns(CURRENT, is_cancelable, "pk", "key", "state"))
     by_reference = {entries.reference_of(key): cancels.Entry(pk, state, destination, "") for pk, key, state in rows}
@@ -161,7 +162,9 @@ def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
     if task is not None and tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested):
         return True
     entry = entries.find(task_id)
-    return entry is not None and entry.state == OutboxState.REFUSED and tag in tags_in(entry.request)
+    if entry is None or entry.state == OutboxState.SENT:
+        return False
+    return (entry.state == OutboxState.REFUSED or entry.canceled_at is not None) and tag in tags_in(entry.request)
 
 
 def _find(reader: TaskReader, task_id: str) -> Task | None:

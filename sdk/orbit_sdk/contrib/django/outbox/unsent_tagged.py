@@ -17,7 +17,7 @@ from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, When
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState, OutboxTag
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
+from orbit_sdk.shared.outbox.table import BEFORE_ALL_KEYS
 
 FIRST_ROWS = 50  # how many rows the first read of each index takes
 GROWTH = 4  # Each further read takes this many times as many.

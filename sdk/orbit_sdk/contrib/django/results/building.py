@@ -299,15 +299,16 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
 
     An entry that a relay will try again stays READY.
     """
-    if not entry.error_code:
-        return
-    from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState  # needs the app registry
+    from orbit_sdk.contrib.django.models import OutboxState  # needs the app registry
+    from orbit_sdk.contrib.django.outbox.entries import canceled_message
 
-    if entry.error_code == CANCELING:  # READY until a relay has made sure that the task did not start
+    if entry.state == OutboxState.PENDING and entry.canceled_at:  # READY until it is certain that it did not start
         result.metadata.update(orbit_state="PENDING", cancel_requested=True)
         return
-    if entry.error_code == CANCELED:
-        error = error_of_class(OrbitTaskCanceled, entry.error_message)
+    if not entry.error_code:
+        return
+    if entry.has_ended_canceled:
+        error = error_of_class(OrbitTaskCanceled, canceled_message(entry))
         result.metadata.update(orbit_state=str(TaskState.CANCELED))
         if entry.superseded_by:
             result.metadata.update(superseded_by=entry.superseded_by)

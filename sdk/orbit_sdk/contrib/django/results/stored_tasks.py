@@ -20,6 +20,7 @@ from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.shared.child_counts import count_children
 from orbit_sdk.shared.tag_index import Query, TagIndex, Wanted, ids_query, shared_tasks_sql
 from orbit_sdk.states import Policy, RetryMode
+from orbit_sdk.tasks.reading import with_shared_tasks
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -116,11 +117,7 @@ class StoredTasks:
         return [_found_task(row, attempts_by_task[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
-        """Map the ID of each cancelable task with the tag to its parent's ID.
-
-        This includes a debounced or unique task that lacks the tag, but does the work of a call that has it. The
-        children of such a task map to None, because a cancel of the tag may spare it and must still reach them.
-        """
+        """Return what `TaskReader.cancelable_with_tag` does, or None if that is empty."""
         # `_matching_ids` ignores the search's own limit, and None means no limit.
         query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
         if query is None:
@@ -129,9 +126,7 @@ class StoredTasks:
         rows = self._tables.rows(f"SELECT found.task_id, {_PARENT_ID} AS parent_id FROM ({sql}) found", *values)
         shared = self._select(shared_tasks_sql(_NAMESPACE_ID, "{orbit}"), [*self._names, tag])
         parent_ids = {row["task_id"]: row["parent_id"] for row in rows}
-        untagged = dict.fromkeys(task_id for task_id, _ in shared if task_id not in parent_ids)
-        their_children = dict.fromkeys(task_id for task_id, parent_id in parent_ids.items() if parent_id in untagged)
-        return parent_ids | untagged | their_children or None
+        return with_shared_tasks(parent_ids, [task_id for task_id, _ in shared]) or None
 
     def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
         """Return the query for the IDs of the matching tasks, or None if there can be none.

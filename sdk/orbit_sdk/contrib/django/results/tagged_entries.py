@@ -3,9 +3,7 @@
 The search needs entries for two purposes. Some results exist only in the outbox: calls that wait to be sent, and calls
 that failed there. And a task in Orbit needs its entry too, which has the result's id and the time of the call.
 
-An entry has *failed* if Orbit refused it, if it was canceled, or if a newer debounced call superseded it. All of these
-have the state REFUSED. An entry with the code CANCELING still counts as *waiting*, because no relay has delivered its
-cancel yet.
+An entry has *failed* if it is REFUSED. A canceled entry still *waits* until a relay has sent its tombstone.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,7 +11,7 @@ from datetime import datetime
 
 from django.db.models import Q
 
-from orbit_sdk.contrib.django.models import CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag
 from orbit_sdk.contrib.django.outbox.unsent_tagged import CURRENT, REFUSED_OR_SUPERSEDED, UnsentEntries
@@ -26,7 +24,7 @@ from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
 
 def is_waiting(entry: OutboxEntry) -> bool:
     """Whether the entry is still on its way to Orbit."""
-    return entry.state == OutboxState.PENDING or entry.error_code == CANCELING
+    return entry.state == OutboxState.PENDING
 
 
 def _is_sensitive_call(task: Task) -> bool:
@@ -57,12 +55,11 @@ class TaggedEntries:
         """Yield the entries that are on their way to Orbit, newest first."""
         # Waiting entries are listed first. A search that continues after a task or a time has passed them all.
         if self._search.before is None and self._wants(TaskState.READY):
-            waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
-            yield from self._newest_first(CURRENT, waiting, self._before)
+            yield from self._newest_first(CURRENT, Q(state=OutboxState.PENDING), self._before)
 
     def failed(self) -> Iterator[OutboxEntry]:
         """Yield the entries that have ended without a task in Orbit, newest first."""
-        failed = Q(state=OutboxState.REFUSED) & ~Q(error_code=CANCELING)
+        failed = Q(state=OutboxState.REFUSED)
         position = self._search.before
         if isinstance(position, Task):  # The last result was a task, so newer failed entries have been listed.
             failed &= Q(created_at__lte=project_time(position.created_at))

@@ -7,17 +7,16 @@ from typing import TypeVar
 
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
-from django.db.models import Exists, Max, OuterRef, Q
+from django.db.models import Exists, Max, OuterRef
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database
-from orbit_sdk.contrib.django.outbox.relay.command_relay import LONGEST_DELAY_SECONDS
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.shared.outbox import erasures, schedules
+from orbit_sdk.shared.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 T = TypeVar("T")
@@ -41,14 +40,12 @@ class BurstOutbox:
         self._relay = relay
         entries = OutboxEntry.objects.using(database())
         self._pending = entries.filter(destination=destination_of(alias), state=OutboxState.PENDING)
-        # A cancel or signal waits until its entry is sent, unless the entry was canceled. These three error codes mark
-        # a canceled entry.
-        unsent = entries.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
-        is_deliverable = Q(~Exists(unsent.filter(pk=OuterRef("entry_id"))), state=OutboxState.PENDING)
-        # A waiting change of a schedule has the state DEFERRED, like the commands that erase sensitive arguments.
-        is_schedule_change = Q(state=erasures.STATE, action=schedules.ACTION)
+        # A cancel or signal waits until its entry is sent, unless the entry was canceled.
+        unsent = entries.exclude(state=OutboxState.SENT).filter(canceled_at=None, superseded_by=None)
         self._commands = OutboxCommand.objects.using(database()).filter(
-            is_deliverable | is_schedule_change, destination=destination_of(alias)
+            ~Exists(unsent.filter(pk=OuterRef("entry_id"))),
+            state=OutboxState.PENDING,
+            destination=destination_of(alias),
         )
         self._last_try_at: datetime | None = None  # when the last postponed entry gets its one more try
 

@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 
 from django.db import router
 
-from orbit_sdk.contrib.django.models import CANCELING, FeedPosition, OutboxEntry
+from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
@@ -67,9 +67,7 @@ class FailedEntries:
         # `project_time` makes the time naive if the project lacks USE_TZ, as the entries' times then are.
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
-        # A CANCELING entry has not failed yet. A relay may have sent it before the cancel, and only the delivery of
-        # the cancel command will show whether Orbit has the task.
-        failed_now = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
+        failed_now = set(failed.values_list("pk", "updated_at"))
         search_seconds = time.monotonic() - started_at
         self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)
         self._seen &= failed_now  # Forget the entries that the search no longer finds.

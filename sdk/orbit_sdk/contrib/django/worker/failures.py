@@ -20,7 +20,7 @@ from orbit_sdk.contrib.django.defining.payloads import declared_task, read_paylo
 from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
 from orbit_sdk.contrib.django.defining.tenants import following
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxEntry
+from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
 from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
@@ -104,13 +104,13 @@ class FailedTasks:
         return True
 
     def _follow_entry(self, entry: OutboxEntry) -> None:
-        is_canceled = entry.error_code in (CANCELED, CANCEL_REFUSED)
+        is_canceled = entry.canceled_at is not None
         if is_canceled and entry.is_refusal_reported:
             return
         self._follow(_failure_of_entry(entry, self._restored))
         if not is_canceled:
             # The entry may have been canceled since it was read. If it was resent instead, it can fail again.
-            is_not_resent = Q(updated_at=entry.updated_at) | Q(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+            is_not_resent = Q(updated_at=entry.updated_at) | Q(canceled_at__isnull=False)
             OutboxEntry.objects.using(entries.database()).filter(is_not_resent, pk=entry.pk).update(
                 is_refusal_reported=True
             )
@@ -203,7 +203,7 @@ def _entry_of_canceled(task: Task) -> OutboxEntry | None:
 
 def _failure_of_entry(entry: OutboxEntry, restored: RestoredEntries) -> _Failure:
     request, reference = decode(entry.request), entries.reference_of(entry.key)
-    is_canceled = entry.error_code == CANCELED
+    is_canceled = entry.has_ended_canceled
     return _Failure(
         # An entry can be resent and refused again. The time in the key gives each refusal a follower of its own.
         key=f"failed:{reference}:{entry.updated_at.astimezone(UTC):%Y%m%d%H%M%S%f}",

@@ -6,10 +6,9 @@ Like every alert, the text has no arguments, keys or error messages.
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox.entries import database, decode_request, refused_entries
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.entries import database, decode_request, resendable
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.shared.outbox import schedules
 
 
 class Refusals(NamedTuple):
@@ -24,11 +23,9 @@ def find_refusals(destination: str) -> Refusals | None:
     """Summarize a destination's refused entries and commands for `admin_mail`. Return None if there are none."""
     refused = {"state": OutboxState.REFUSED, "destination": destination}
     commands = OutboxCommand.objects.using(database()).filter(**refused)
-    changes = commands.filter(action=schedules.ACTION)
-    commands = commands.exclude(action=schedules.ACTION)
-    entries = refused_entries(database(), destination)
-    # An entry that was canceled before it was sent also has the state REFUSED, with one of these codes.
-    entries = entries.exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+    changes = commands.filter(action=OutboxCommand.Action.SCHEDULE)
+    commands = commands.exclude(action=OutboxCommand.Action.SCHEDULE)
+    entries = resendable(OutboxEntry.objects.using(database()).filter(destination=destination))
     paragraphs, times = [], []
     entry = entries.order_by("updated_at").last()
     if entry is not None:

@@ -70,11 +70,10 @@ def test_an_entry_that_had_the_key_before_is_not_held():
 def test_a_call_joins_its_burst_and_starts_its_waits_at_its_turn():
     send, seen = task(debounce=Debounce("all", 5))(write), {}
 
-    commit(lambda: seen.update(burst=OutboxEntry.objects.get().burst, at=timezone.now()), send.enqueue)
+    commit(lambda: seen.update(at=timezone.now()), send.enqueue)
     send.enqueue()
 
     released, plain = OutboxEntry.objects.order_by("id")
-    assert seen["burst"] is None
     assert released.burst == plain.burst is not None
     assert seen["at"] <= released.created_at == released.next_attempt_at <= plain.created_at
 

@@ -1,4 +1,4 @@
-"""The searches among refused entries do not read the superseded ones, which are stored as refused too."""
+"""The searches among refused entries do not read the ones that earlier releases superseded or canceled."""
 
 from datetime import timedelta
 
@@ -6,17 +6,16 @@ import pytest
 from django.db import connection
 from django.utils import timezone
 
-from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import retry_all
 from orbit_sdk.contrib.django.server import identity
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
 from orbit_sdk.contrib.django.worker.refusals import find_refusals
-from orbit_sdk.shared.outbox.bursts import superseded_columns
 from tests.support.domain.query_costs import assert_not_more, work_of
+from tests.support.sdk.relays import SUPERSEDED
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.each_engine]
-SUPERSEDED = superseded_columns("1" * 32)
 on_postgresql = pytest.mark.postgresql_only("has partial indexes")
 
 
@@ -34,7 +33,7 @@ def add_entries(count: int, columns: dict) -> None:
     [
         pytest.param(SUPERSEDED, id="superseded"),
         pytest.param(SUPERSEDED | {"fairness_hash": 0}, id="superseded by 1.9.0", marks=on_postgresql),
-        pytest.param({"state": OutboxState.REFUSED, "error_code": CANCELED}, id="canceled", marks=on_postgresql),
+        pytest.param({"state": OutboxState.REFUSED, "error_code": "CANCELED"}, id="canceled", marks=on_postgresql),
     ],
 )
 def test_periodic_searches_skip_the_history(columns: dict) -> None:

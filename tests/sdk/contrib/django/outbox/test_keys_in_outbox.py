@@ -11,7 +11,6 @@ from orbit_sdk.app import TaskSuperseded
 from orbit_sdk.contrib.django.backend import OrbitTaskCanceled
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.errors import OrbitError, api_error
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.sdk.backend import fresh_tasks
 from tests.support.sdk.backend import orbit as orbit
@@ -101,32 +100,6 @@ def test_the_handle_of_a_superseded_app_task_is_canceled(orbit: InMemoryOrbit) -
     Relay(orbit).run_once()
 
     assert (older.state, newer.state) == ("CANCELED", "SCHEDULED")
-    with pytest.raises(TaskSuperseded, match=newer.id) as raised:
+    with pytest.raises(TaskSuperseded, match=newer.task_id) as raised:
         older.get(timeout=0)
-    assert raised.value.superseded_by == newer.id
-
-
-@pytest.mark.parametrize(
-    ("error", "state"),
-    [
-        (api_error(code="UNAVAILABLE", status=503, message="down"), "PENDING"),
-        (api_error(code="PERMISSION_DENIED", status=403, message="no tasks:read"), "SENT"),
-    ],
-)
-def test_a_late_entry_is_not_dropped_if_the_newer_task_cannot_be_read(
-    orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch, error: OrbitError, state: str
-) -> None:
-    def refuse(task_id: str) -> None:
-        raise error
-
-    debounced_add().enqueue_many([((1, 10), {}), ((1, 20), {})])
-    late = OutboxEntry.objects.earliest("id")
-    OutboxEntry.objects.filter(pk=late.pk).delete()
-    Relay(orbit).run_once()
-    late.save(force_insert=True)
-    monkeypatch.setattr(orbit, "get_task", refuse)
-
-    Relay(orbit).run_once()
-
-    late.refresh_from_db()
-    assert late.state == state
+    assert raised.value.superseded_by == newer.task_id

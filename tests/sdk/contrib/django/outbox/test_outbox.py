@@ -22,9 +22,10 @@ from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict, decode_request, encode_request
-from orbit_sdk.contrib.django.outbox.relay.relay import Relay, RoundResult
+from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.shared.outbox.rows import Answer
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.fake_api import FakeApi, a_task, batch_object, receipt_object
+from tests.sdk.fake_api import FakeApi, a_task
 from tests.support.in_turn import in_turn
 from tests.support.sdk.outbox_entries import states, write
 
@@ -127,22 +128,21 @@ PASSING = "QUEUE_FULL APPLICATION_FULL UNAUTHENTICATED SOMETHING_NEW"
 
 
 @in_turn(
-    ("status", "code", "state"),
+    ("answer", "state"),
     [
-        ("ACCEPTED", "", "SENT"),
-        *(("REJECTED", code, "REFUSED") for code in FINAL.split()),
-        *(("REJECTED", code, "PENDING") for code in PASSING.split()),
-        ("UNKNOWN", "UNAVAILABLE", "PENDING"),
-        ("NOT_ATTEMPTED", "BATCH_STOPPED", "PENDING"),
+        (Answer("DONE", "1" * 32), "SENT"),
+        *((Answer.of_error(code, "m"), "REFUSED") for code in FINAL.split()),
+        *((Answer.of_error(code, "m"), "PENDING") for code in PASSING.split()),
+        (Answer.of_error("UNAVAILABLE", "m"), "PENDING"),
+        (Answer("WAITING"), "PENDING"),
+        (Answer("SOMETHING_NEW"), "PENDING"),
+        (Answer("DONE"), "PENDING"),
     ],
 )
-def test_every_answer_of_the_batch_contract(
-    api: FakeApi, client: OrbitClient, status: str, code: str, state: str
-) -> None:
+def test_every_answer_to_a_call(api: FakeApi, client: OrbitClient, answer: Answer, state: str) -> None:
     OutboxEntry.objects.all().delete()
     write("k")
-    answer = {"error": {"code": code, "message": "m"}} if code else {"receipt": receipt_object()}
-    api.success(batch_object([{"index": 0, "status": status, **answer}]))
+    api.success({"answers": [answer._asdict()]})
 
     Relay(client).run_once()
 
@@ -232,10 +232,10 @@ def test_a_refused_entry_is_looked_for_in_its_own_database(orbit: InMemoryOrbit)
 def test_two_relays_make_one_task_of_an_entry(orbit: InMemoryOrbit) -> None:
     write("k")
     first, second = Relay(orbit), Relay(orbit)
-    entries = first._find_work().entries
+    entries = first._rounds._find_work().entries
 
     second.run_once()
-    first._send(entries, RoundResult())
+    first._rounds._send(entries)
 
     assert states() == {"k": "SENT"}
     assert len(list(orbit.list_tasks())) == 1
@@ -344,7 +344,7 @@ def test_a_full_queue_is_named_in_the_log_and_in_a_timeout(orbit: InMemoryOrbit,
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_timeout_names_the_full_queue_that_delays_a_cancellation(orbit: InMemoryOrbit) -> None:
+def test_a_full_queue_does_not_delay_a_cancellation(orbit: InMemoryOrbit) -> None:
     orbit.create_queue("small", max_unfinished=1)
     write("a", "b", queue="small")
     relay, reference = Relay(orbit), outbox.reference_of("b")
@@ -354,8 +354,7 @@ def test_a_timeout_names_the_full_queue_that_delays_a_cancellation(orbit: InMemo
     with pytest.raises(WaitTimeout, match=r"manage\.py orbit"):
         outbox.wait_until_sent(reference, timeout=0)
     relay.run_once()
-    with pytest.raises(WaitTimeout, match=r"waiting for room in its queue \(QUEUE_FULL\)"):
-        outbox.wait_until_sent(reference, timeout=0)
+    assert orbit.get_task(outbox.wait_until_sent(reference, timeout=0)[0]).state == "CANCELED"
 
 
 def test_the_pages_of_the_outbox_speak_chinese_by_their_own_catalogue(

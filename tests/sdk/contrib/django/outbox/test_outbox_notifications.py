@@ -20,7 +20,7 @@ from orbit_sdk.contrib.django.models import JobLease, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import batches, entries, wakeups
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay import listening, relay
-from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
+from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared import notifications
 from orbit_sdk.worker.running.background import in_background
@@ -178,7 +178,7 @@ def test_a_row_that_becomes_due_prevents_slow_polls(start, alias, monkeypatch):
     send(alias)
 
     assert next_waits(running) == {INTERVAL}
-    assert not OutboxTable("default", alias).may_have_work_within(1)
+    assert not ProjectTable("default", alias).may_have_work_within(1)
 
 
 def test_a_dead_listener_is_replaced(start, alias, monkeypatch):

@@ -278,7 +278,7 @@ class OutboxChecks(unittest.TestCase):
             self.assertEqual((older.state, newer.state), ("CANCELED", "SCHEDULED"))
 
     def test_a_locked_entry_does_not_keep_its_batch_locked(self) -> None:
-        from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
+        from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
 
         if not connections[ALIAS].features.has_select_for_update_skip_locked:
             self.skipTest("the database has no row locks to skip")
@@ -293,7 +293,9 @@ class OutboxChecks(unittest.TestCase):
         def record() -> None:
             try:
                 with connections[ALIAS].execute_wrapper(announce):
-                    OutboxTable(ALIAS, "").update_pending({pk: {"attempts": 7} for pk in (first, locked, last)})
+                    ProjectTable(ALIAS, "").record_outcomes(
+                        {pk: {"attempts": 7} for pk in (first, locked, last)}, tombstones=()
+                    )
             finally:
                 connections[ALIAS].close()
 
@@ -308,7 +310,7 @@ class OutboxChecks(unittest.TestCase):
         self.assertEqual(self.entries.filter(attempts=7).count(), 3)
 
     def test_results_are_found_in_any_collation_and_reads_use_indexes(self) -> None:
-        from orbit_sdk.contrib.django.outbox.relay.relay import BY_AGE, BY_PRIORITY
+        from orbit_sdk.shared.outbox.table import BY_AGE, BY_PRIORITY
 
         connection = connections[ALIAS]
         table = self.model._meta.db_table

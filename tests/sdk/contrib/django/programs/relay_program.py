@@ -62,8 +62,8 @@ def crash_everywhere(queue: str) -> None:
                 os.kill(os.getpid(), signal.SIGKILL)
             return result
 
-        submit = client.submit_tasks
-        client.submit_tasks = lambda items: mortal(submit, items)
+        call = client.call
+        client.call = lambda request: mortal(call, request)
         with connection.execute_wrapper(mortal):
             while Relay(client, batch=2).run_once().seen:
                 pass

@@ -17,12 +17,14 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxTa
 from orbit_sdk.contrib.django.outbox import unsent_tagged
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.results import call_order
-from orbit_sdk.shared.outbox.bursts import superseded_columns
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app.models import TaskTag
 from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.sdk.backend import sent, settings_of
-from tests.support.sdk.relays import node  # noqa: F401 (a fixture)
+from tests.support.sdk.relays import (
+    SUPERSEDED,
+    node,  # noqa: F401 (a fixture)
+)
 
 pytestmark = [pytest.mark.django_db, pytest.mark.each_engine]
 TEN = [f"t{number}" for number in range(10)]
@@ -197,7 +199,7 @@ def test_superseded_entries_do_not_add_to_the_work_for_unfinished_calls(orbit):
 
     def work_after(calls):
         mine.enqueue_many([((), {})] * calls)
-        OutboxEntry.objects.filter(state="PENDING").update(**superseded_columns("0" * 32))
+        OutboxEntry.objects.filter(state="PENDING").update(**SUPERSEDED)
         return min(
             work_of(lambda: (find("me", status="READY"), mine.get_backend().cancel_all(tag="me"))) for _ in range(2)
         )

@@ -4,6 +4,7 @@ import json
 import re
 import sqlite3
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from unittest.mock import Mock, patch
@@ -90,7 +91,7 @@ def test_the_development_server_sends_only_its_own_entries_of_a_shared_outbox(de
             outbox.submit(key, SubmitTask(queue="default", handler="h", payload=None, priority=5))
 
     def relayed() -> set[str]:
-        with patch.object(Relay, "_send") as send:
+        with patch("orbit_sdk.shared.outbox.relay.Rounds._send", return_value=Counter()) as send:
             guard = guard_for(find_credentials({}), "default")
             Relay(Mock(), backend="default", before_round=guard.require_original).run_once()
         return {entry.key for call in send.call_args_list for entry in call.args[0]}

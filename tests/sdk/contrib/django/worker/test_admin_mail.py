@@ -25,7 +25,7 @@ from django.utils.log import AdminEmailHandler
 from orbit_sdk import OrbitClient, SubmitTask
 from orbit_sdk.client.answers import any_object
 from orbit_sdk.contrib.django import compat, outbox
-from orbit_sdk.contrib.django.models import CANCELED, OutboxCommand, OutboxEntry
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.worker import admin_mail
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
@@ -176,7 +176,7 @@ def test_refused_entries_and_commands_are_mailed_like_dead_letters(orbit: OrbitC
         with transaction.atomic():
             outbox.submit(key, SubmitTask(queue="0" * 32, handler="shop.charge", payload="CANARY"))
     Relay(orbit).run_once()
-    OutboxEntry.objects.filter(key="canceled").update(error_code=CANCELED)
+    OutboxEntry.objects.filter(key="canceled").update(error_code="CANCELED")
     OutboxEntry.objects.filter(key="foreign").update(destination="reports")
     assert failure_mail(orbit) == ["Calls from the outbox were refused"]
     assert "Tasks: 1\nLatest: shop.charge" in mail.outbox[0].body and "CANARY" not in mail.outbox[0].body

@@ -28,7 +28,7 @@ def outbox():
     return burst.BurstOutbox(Relay(InMemoryOrbit(queues=["work"])), None)
 
 
-@pytest.mark.parametrize(("action", "state"), [("CANCEL", "PENDING"), ("SIGNAL", "PENDING"), ("SCHEDULE", "DEFERRED")])
+@pytest.mark.parametrize(("action", "state"), [("CANCEL", "PENDING"), ("SIGNAL", "PENDING"), ("SCHEDULE", "PENDING")])
 def test_it_waits_for_a_postponed_command_but_not_forever(outbox, monkeypatch, action, state):
     postpone(action, state)
     assert outbox.send(False)

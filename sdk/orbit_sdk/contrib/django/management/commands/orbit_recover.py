@@ -17,7 +17,6 @@ import subprocess
 import tempfile
 from argparse import ArgumentParser
 from collections.abc import Iterator
-from datetime import UTC
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,17 +28,16 @@ from django.db import router
 
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.management.base import DatabaseCommand
-from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.installed import server_command, server_environment
 from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.shared.fingerprints import OUTBOX_VARIABLE
-from orbit_sdk.shared.outbox.exports import ExportedEntry, write_export
-from orbit_sdk.shared.outbox.key_rotation import counts_from_acceptance
+from orbit_sdk.shared.outbox.exports import entries_to_export, write_export
 
-PAGE_ENTRIES = 500
 FINISHED_STATUSES = (0, 3)  # With 3, the server has listed entries that it cannot recover.
 
 
@@ -143,17 +141,4 @@ def _identity_arguments(node: NodeOptions, guard: ProjectGuard) -> Iterator[str]
 def _export(path: Path, using: str, destination: str) -> None:
     """Write the destination's entries to a new file. Only its owner can read it, because it has tasks' arguments."""
     with open(path.expanduser(), "x", encoding="utf-8", opener=partial(os.open, mode=0o600)) as file:
-        write_export(file, _entries(using, destination))
-
-
-def _entries(using: str, destination: str) -> Iterator[ExportedEntry]:
-    entries = OutboxEntry.objects.using(using).filter(destination=destination).exclude(state=OutboxState.REFUSED)
-    last_id = 0
-    while page := list(entries.filter(pk__gt=last_id).order_by("pk")[:PAGE_ENTRIES]):
-        for entry in page:
-            enqueued_at = entry.created_at.astimezone(UTC).isoformat()
-            # An entry's delay and deadline count from when it was enqueued. Before 1.6, they counted from when Orbit
-            # accepted it. Those releases also computed `fairness_hash` differently, which identifies their entries.
-            from_acceptance = counts_from_acceptance(entry.fairness_hash)
-            yield ExportedEntry(entry.key, entry.request, entry.task_id, enqueued_at, from_acceptance)
-        last_id = page[-1].pk
+        write_export(file, entries_to_export(ProjectTable(using, destination)))

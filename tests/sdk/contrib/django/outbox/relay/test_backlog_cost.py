@@ -9,8 +9,8 @@ from django.utils import timezone
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import encode_request
-from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
-from orbit_sdk.contrib.django.outbox.relay.relay import ORDERS, Relay
+from orbit_sdk.contrib.django.outbox.relay.relay import ProjectTable, Relay
+from orbit_sdk.shared.outbox.relay import ORDERS
 from orbit_sdk.testing import InMemoryOrbit
 
 pytestmark = [pytest.mark.django_db, pytest.mark.postgresql_only("reads its counters")]
@@ -45,7 +45,7 @@ def index_entries_read() -> int:
         return cursor.fetchone()[0]
 
 
-def with_bookmark(relay: Relay) -> OutboxTable:
+def with_bookmark(relay: Relay) -> ProjectTable:
     table = relay._table
     table.refresh_bookmark()
     table.bookmarks.check_snapshots = lambda: None
@@ -97,8 +97,5 @@ def test_a_batch_does_not_read_the_backlog(analyzed: str, has_bookmark: bool) ->
         before = rows_read()
         assert relay.run_once().sent == 32
         rows.append(rows_read() - before)
-    before = rows_read()
-    assert OutboxTable(connection.alias, "").burst_entries("burst", 32) == []
-    rows.append(rows_read() - before)
 
     assert max(rows) <= ROWS_MAX

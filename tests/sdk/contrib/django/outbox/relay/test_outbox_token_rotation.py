@@ -6,7 +6,7 @@ import pytest
 
 from orbit_sdk import OrbitClient, Unauthenticated
 from orbit_sdk.contrib.django.relay import Relay
-from tests.sdk.fake_api import OTHER, FakeApi, batch_item
+from tests.sdk.fake_api import OTHER, FakeApi
 from tests.support.sdk.credentials import write_file
 from tests.support.sdk.outbox_entries import states, write
 
@@ -16,8 +16,7 @@ pytestmark = pytest.mark.django_db
 def test_the_relay_continues_with_a_rotated_token(api: FakeApi, tmp_path: Path) -> None:
     write("k")
     api.failure(401, "UNAUTHENTICATED")
-    summary = {"accepted": 1, "rejected": 0, "unknown": 0, "not_attempted": 0}
-    api.success({"items": [batch_item(0)], "summary": summary})
+    api.success({"answers": [{"status": "DONE", "task_id": OTHER}]})
 
     with OrbitClient.from_credentials_file(write_file(tmp_path), url=api.url) as client:
         write_file(tmp_path, token="new")

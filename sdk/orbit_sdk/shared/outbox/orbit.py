@@ -1,0 +1,61 @@
+"""How a relay reaches Orbit. The SDK's relay uses HTTP, and a server calls its own domain."""
+
+import logging
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import ClassVar
+
+from .pruning import Release
+from .rows import Answer, Row, Status, Unsendable
+
+FIRST_DELAY_SECONDS = 1.0  # the limits of the backoff between two attempts to send a row
+LONGEST_DELAY_SECONDS = 60.0
+
+
+class Orbit(ABC):
+    log: ClassVar[logging.Logger]
+    is_unreachable = False  # whether this relay has failed to reach Orbit in the current round, which ends the round
+
+    def deliver(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
+        """Send the rows, and return an answer for each. A row that fails the whole request does not stop the others."""
+        try:
+            return self._request(outbox, rows) if rows else []
+        except Unsendable as error:
+            if len(rows) == 1:
+                return [error.answer]
+        answers: list[Answer] = []
+        for row in rows:
+            may_overtake = bool(answers) and not answers[-1].is_final
+            answers += [Answer(Status.WAITING)] if may_overtake else self.deliver(outbox, [row])
+        return answers
+
+    def backoff_seconds(self, answer: Answer, attempts: int) -> float | None:
+        """Return how long a row waits after failing. It is None in an outage, because another relay may succeed."""
+        if answer.status == Status.UNANSWERED and self._is_outage(attempts):
+            return None
+        longest = min(LONGEST_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2.0 ** min(attempts - 1, 32))
+        return max(longest * random.uniform(0.5, 1), answer.retry_after_ms / 1000)  # noqa: S311 (not a secret)
+
+    @abstractmethod
+    def _request(self, outbox: str, rows: Sequence[Row]) -> list[Answer]:
+        """Send the rows in one request. Raises Unsendable."""
+
+    @abstractmethod
+    def _is_outage(self, attempts: int) -> bool:
+        """Whether this relay, and not the row, is why a row that has failed this often got no answer."""
+
+    @abstractmethod
+    def has_ended(self, task_id: str) -> bool:
+        """Whether a sensitive task has ended, so that its arguments can be erased from the outbox."""
+
+    @abstractmethod
+    def release(self, keys: Sequence[str]) -> Release:
+        """Ask which of these idempotency keys' tasks Orbit no longer keeps."""
+
+    @abstractmethod
+    def report_refusal(self, entry_id: int, key: str, answer: Answer) -> None: ...
+
+    @abstractmethod
+    def report_delay(self, answer: Answer) -> None:
+        """Warn that entries keep failing."""

@@ -1,0 +1,161 @@
+"""One *round* of a relay: it sends a batch of entries, delivers the due commands, and erases sensitive arguments.
+
+An entry stays PENDING until its outcome is known. After a lost response, an unknown commit or a crash, it is sent again
+with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send one
+entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
+
+In a *backlog*, at least a full batch is due. Entries are then sent by priority, but every fourth batch takes those that
+have been due longest, so that none starves. Queues and fairness keys share such a batch (`key_rotation.py`).
+
+The relay keeps only two orders: that of a sequence (`sequences.py`), and that of a cancel and a later call which could
+merge with its task (`cancels.py`). Orbit decides everything else.
+"""
+
+import itertools
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from .commands import Commands
+from .erasures import erase_due
+from .key_rotation import KeyRotation, counts_from_acceptance
+from .orbit import Orbit
+from .rows import Answer, Row, Status
+from .sequences import Sequences
+from .statements import Changes
+from .table import BY_AGE, BY_PRIORITY, Entry, OutboxTable, Work
+
+BATCH_ENTRIES_MAX = 32
+ATTEMPTS_BEFORE_WARNING = 3  # a server's restart, or a queue that is full for a moment, is not worth a warning
+WARNING_SECONDS = 60.0  # between two warnings about postponed entries
+ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
+
+
+@dataclass
+class RoundResult:
+    """Counts the entries and commands of one round. `seen` counts all, and `later` those that stay pending."""
+
+    seen: int = 0
+    sent: int = 0
+    refused: int = 0
+    later: int = 0
+    may_have_more: bool = field(default=False, compare=False, repr=False)  # More may have been due already.
+    has_more_to_erase: bool = field(default=False, compare=False, repr=False)
+    has_open_cancels: bool = field(default=False, compare=False, repr=False)  # Some cancels are only partly done.
+    is_retry: bool = field(default=False, compare=False, repr=False)  # Every entry had been tried before.
+
+    def add(self, statuses: Counter[str]) -> None:
+        self.sent += statuses[Status.DONE]
+        self.refused += statuses[Status.REFUSED]
+        self.later += statuses[Status.LATER] + statuses[Status.UNANSWERED]
+        self.has_open_cancels |= statuses[Status.DEFERRED] + statuses[Status.UNFINISHED] > 0
+
+
+class Rounds:
+    """Carries the rows of one outbox and destination to one namespace."""
+
+    def __init__(self, table: OutboxTable, orbit: Orbit, batch: int = BATCH_ENTRIES_MAX) -> None:
+        self._table = table
+        self._orbit = orbit
+        self._batch = batch
+        self._rotation = KeyRotation(table)
+        self._sequences = Sequences(table)
+        self._commands = Commands(table, orbit, self._send_tombstones)
+        self._orders = itertools.cycle(ORDERS)
+        self._has_backlog = False
+        self._warn_at = 0.0  # by the monotonic clock
+
+    def run(self) -> RoundResult:
+        work = self._find_work()
+        batch = self._batch_of(work)
+        statuses = self._send(self._sequences.choose(batch))
+        result = RoundResult(seen=len(batch), is_retry=bool(batch) and all(entry.attempts for entry in batch))
+        result.add(statuses)
+        result.may_have_more = work.has_commands or statuses.total() < len(work.entries)
+        if work.has_commands and not self._orbit.is_unreachable:
+            statuses = self._commands.deliver_due()
+            result.add(statuses)
+            result.seen += statuses.total()
+        if work.has_erasures and not self._orbit.is_unreachable:
+            result.has_more_to_erase = erase_due(self._table, self._orbit)
+        return result
+
+    def _find_work(self) -> Work:
+        """Read what is due, with the entries sorted for sending.
+
+        This takes one statement, or two when a backlog begins. Without a backlog, one batch has everything that is due.
+        """
+        order = next(self._orders)
+        work = None if self._has_backlog else self._table.find_work(self._batch)
+        if work is None or len(work.entries) == self._batch:
+            work = self._table.find_backlog(order, self._batch)
+        self._has_backlog = len(work.entries) == self._batch
+        work.entries.sort(key=lambda entry: (entry.next_attempt_at, entry.id))
+        if order == BY_PRIORITY:
+            work.entries.sort(key=lambda entry: -entry.priority)
+        return work
+
+    def _batch_of(self, work: Work) -> list[Entry]:
+        """Choose the entries to send: share a full batch between queues and keys, and keep it within one request."""
+        entries = work.entries
+        if work.has_keys and len(entries) == self._batch:
+            entries = self._rotation.share(entries)
+        fitting = self._table.first_that_fit(entries)
+        # The queues and keys of the entries that did not fit keep their turn for the next batch.
+        self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
+        return fitting
+
+    def _send_tombstones(self, entry_ids: Sequence[int]) -> None:
+        """Send canceled entries ahead of their turn. They never run, so their order does not matter."""
+        self._sequences.begin_batch()
+        for start in range(0, len(entry_ids), BATCH_ENTRIES_MAX):
+            entries = self._table.still_pending(entry_ids[start : start + BATCH_ENTRIES_MAX])
+            while not self._orbit.is_unreachable and (part := self._table.first_that_fit(entries)):
+                self._send(part)
+                entries = entries[len(part) :]
+
+    def _send(self, entries: Sequence[Entry]) -> Counter[str]:
+        """Send the entries in one request and record the answers. Count the statuses of those that were tried."""
+        reasons = self._commands.reasons_of([entry for entry in entries if entry.is_canceled])
+        rows = [self._row(entry, reasons.get(entry.id)) for entry in entries]
+        statuses: Counter[str] = Counter()
+        changes: dict[int, Changes] = {}
+        for entry, answer in zip(entries, self._orbit.deliver(self._table.outbox_id, rows), strict=True):
+            must_wait = answer.status == Status.WAITING or self._sequences.must_wait(entry.id)
+            if not answer.is_final:
+                self._sequences.stop_at(entry.id)
+            if not must_wait:
+                statuses[answer.status] += 1
+                changes[entry.id] = self._changes(entry, answer)
+        self._table.record_outcomes(changes, tombstones={entry.id for entry in entries if entry.is_canceled})
+        self._sequences.remove_sent(changes)
+        return statuses
+
+    def _row(self, entry: Entry, reason: str | None) -> Row:
+        members: dict[str, object] = {"kind": "CALL", "key": entry.key, "position": entry.position or entry.id}
+        members["written_at"] = self._table.microseconds(entry.created_at)
+        if entry.traceparent:
+            members["traceparent"] = entry.traceparent
+        if counts_from_acceptance(entry.fairness_hash):
+            members["from_acceptance"] = True
+        if entry.is_canceled:
+            members["cancel"] = {} if reason is None else {"reason": reason}
+        return Row(members, entry.request)
+
+    def _changes(self, entry: Entry, answer: Answer) -> Changes:
+        """Return the values that record Orbit's answer in the entry."""
+        error: Changes = {"error_code": answer.code[:64], "error_message": answer.message}
+        if answer.status == Status.DONE:
+            return {"state": "SENT", "task_id": answer.task_id, **error}
+        if answer.status == Status.REFUSED:
+            if not entry.is_canceled:
+                self._orbit.report_refusal(entry.id, entry.key, answer)
+            return {"state": "REFUSED", **error}
+        attempts = entry.attempts + 1
+        if attempts >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + WARNING_SECONDS
+            self._orbit.report_delay(answer)
+        seconds = self._orbit.backoff_seconds(answer, attempts)
+        due = {} if seconds is None else {"next_attempt_at": self._table.timestamp(seconds=seconds)}
+        return {"attempts": attempts, **error, **due}

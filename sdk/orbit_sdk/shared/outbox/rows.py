@@ -1,0 +1,152 @@
+"""The messages between a relay and Orbit: the rows of `POST /v1/outbox:deliver`, and Orbit's answer to each.
+
+The body is `{"outbox": ID, "sent_at": TIME, "rows": [...]}`. Times are microseconds since 1970, by the project's clock.
+Each row has a `kind`, and these members:
+
+    CALL      key, position, written_at, task; optionally traceparent, from_acceptance and cancel: {reason}
+    CANCEL    task_id, and the fields of `tree_cancels.CancelRequest`
+    SIGNAL    task_id, name, payload
+    SCHEDULE  reference, position, written_at, name, deleted, times; optionally task and own_options
+
+`task_id` can be a reference. A call with `cancel` is a *tombstone*: it takes its idempotency key with a task that is
+canceled on arrival, so that a copy of the call in a stalled request is only a duplicate.
+"""
+
+import json
+import re
+import time
+from collections.abc import Callable, Mapping, Sequence
+from enum import StrEnum
+from typing import NamedTuple, Self
+
+from . import too_old
+
+PATH = "/v1/outbox:deliver"
+BODY_BYTES_MAX = 512 * 1024
+ROW_BYTES = 512  # the room for a row's members beside its task or payload
+CANCEL_REFUSED = "CANCEL_REFUSED"  # The tombstone was not permitted, so Orbit may have the task from another relay.
+CLOCK_SKEW_US = 10_000_000  # the most by which the clocks of a project's machines are expected to differ
+LATE_WAIT_MS = 10_000  # the longest that a call still waits in Orbit after spending its whole wait in an outbox
+# The codes of the errors that a retry would not fix.
+_FINAL_CODES = {
+    *("INVALID_ARGUMENT", "PAYLOAD_TOO_LARGE", "NOT_FOUND", "PERMISSION_DENIED"),
+    *("FAILED_PRECONDITION", "IDEMPOTENCY_CONFLICT", "ALREADY_EXISTS"),
+}
+_MEMBER_NAME = re.compile(r'\s*[{,]\s*(?P<name>"\w+")\s*:\s*')
+_DECODER = json.JSONDecoder(parse_int=float)  # As an int, a very long number would exceed Python's limit of digits.
+
+
+class Status(StrEnum):
+    DONE = "DONE"
+    REFUSED = "REFUSED"  # for good
+    LATER = "LATER"  # Send it again after a backoff.
+    UNANSWERED = "UNANSWERED"  # Orbit has made no decision, or it is not known which.
+    WAITING = "WAITING"  # It was not tried, because it must follow a row that is not done.
+    DEFERRED = "DEFERRED"  # Send the cancel again after the others of its transaction.
+    UNFINISHED = "UNFINISHED"  # Send the cancel again as it is, because its tree is large.
+
+
+class Answer(NamedTuple):
+    """What became of one row. A call that is DONE has its `task_id`."""
+
+    status: str
+    task_id: str = ""
+    code: str = ""
+    message: str = ""
+    retry_after_ms: int = 0
+    queue_is_deleted: bool = False
+
+    @classmethod
+    def of_error(cls, code: str, message: str, retry_after_ms: int | None = None) -> Self:
+        if too_old.is_too_old(code, message):
+            return cls(Status.LATER, code=too_old.CODE, message=too_old.explanation(message))
+        if code in _FINAL_CODES:
+            return cls(Status.REFUSED, code=code, message=message)
+        status = Status.UNANSWERED if code == "UNAVAILABLE" else Status.LATER
+        return cls(status, code=code, message=message, retry_after_ms=retry_after_ms or 0)
+
+    @property
+    def is_final(self) -> bool:
+        return self.status in (Status.DONE, Status.REFUSED)
+
+
+class Unsendable(Exception):
+    """A request has failed because of one of its rows. `answer` is that row's."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.answer = Answer.of_error(code, message)
+
+
+class Position(NamedTuple):
+    """Where a row stands in its outbox."""
+
+    outbox: str
+    number: int
+    written_at: int
+
+    def precedes(self, other: "Position | None") -> bool:
+        """Whether this row was written before the other, to the same outbox.
+
+        Numbers are used again after a restore of the project's database. Such a row is recognized by its later time.
+        """
+        if other is None or self.outbox != other.outbox:
+            return False
+        return self.number < other.number and self.written_at <= other.written_at + CLOCK_SKEW_US
+
+
+class Row(NamedTuple):
+    """One row to deliver. `request` and `payload` are stored JSON, which is sent as it is."""
+
+    members: Mapping[str, object]
+    request: str | None = None  # becomes the member `task`
+    payload: str | None = None
+
+    @property
+    def size(self) -> int:
+        """The most bytes that it takes in a request."""
+        return len((self.request or self.payload or "").encode()) + len(json.dumps(self.members)) + 64
+
+
+def body_of(outbox: str, rows: Sequence[Row], queue_id_of: Callable[[str], str]) -> bytes:
+    """Return the body of a request. `queue_id_of` resolves the name of a queue. Raises Unsendable."""
+    texts = []
+    for row in rows:
+        text = json.dumps(row.members, separators=(",", ":")).removesuffix("}")
+        if row.request is not None:
+            queue, start, end = _queue_member(row.request)
+            text += f',"task":{row.request[:start]}"queue_id":"{queue_id_of(queue)}"{row.request[end:]}'
+        if row.payload is not None:
+            text += f',"payload":{row.payload}'
+        texts.append(text + "}")
+    return f'{{"outbox":"{outbox}","sent_at":{time.time_ns() // 1000},"rows":[{",".join(texts)}]}}'.encode()
+
+
+def queue_of(request: str) -> str:
+    """Return the name or the ID of a stored request's queue. Raises Unsendable."""
+    return _queue_member(request)[0]
+
+
+def _queue_member(request: str) -> tuple[str, int, int]:
+    """Return the value of the member `queue`, and the member's bounds. It comes first, so no payload is parsed."""
+    end = 0
+    while member := _MEMBER_NAME.match(request, end):
+        try:
+            value, end = _DECODER.raw_decode(request, member.end())
+        except ValueError:
+            break
+        if member["name"] == '"queue"' and isinstance(value, str):
+            return value, member.start("name"), end
+    raise Unsendable("INVALID_ARGUMENT", "task.queue: must be the name or the id of a queue, in valid JSON")
+
+
+def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None) -> int:
+    """Return how much of its wait a debounced call has left after `outbox_ms` in an outbox.
+
+    Even a call whose wait has passed waits briefly, because a relay may have sent it just ahead of a newer call that
+    should replace it. That brief wait takes at most half of the time until the call expires.
+    """
+    shortest_ms = min(wait_ms, LATE_WAIT_MS)
+    if expires_in_ms is not None and expires_in_ms - outbox_ms < 2 * shortest_ms:
+        shortest_ms = max(0, expires_in_ms - outbox_ms) // 2
+    return max(wait_ms - outbox_ms, shortest_ms)

@@ -1,0 +1,278 @@
+"""Applies the rows that a relay carries from a project's outbox. `shared/outbox/rows.py` describes them.
+
+The calls of a request are accepted as a batch, and its cancels are one operation. Signals and changes of schedules are
+applied one by one. The rows of one task or schedule keep their order.
+"""
+
+import hashlib
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+from tasks_app import limits
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import run_idempotent_transaction
+from tasks_app.domain import deletion
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.plans import editing, positions
+from tasks_app.domain.plans.definitions import read_definition
+from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order, clock_correction
+from tasks_app.domain.tasks.controls import relayed_cancels
+from tasks_app.domain.tasks.records import references
+from tasks_app.domain.tasks.submission import batches
+from tasks_app.domain.tasks.submission.outbox_requests import plan_task_of, read_stored_task
+from tasks_app.domain.tasks.submission.values import Submission
+from tasks_app.domain.tasks.workflows import signals
+from tasks_app.domain.tasks.workflows.trees import cancel_task
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import (
+    AlreadyExists,
+    IdempotencyConflict,
+    InvalidArgument,
+    OrbitError,
+    PermissionDenied,
+    Unauthenticated,
+)
+from tasks_app.models import Task
+from tasks_app.rules.submission_request import check_idempotency_key, digest
+from tasks_app.shared.outbox import too_old
+from tasks_app.shared.outbox.commands import CANCELS_MAX
+from tasks_app.shared.outbox.rows import CANCEL_REFUSED, Answer, Position, Status
+from tasks_app.shared.outbox.sequences import sequence_key_in
+from tasks_app.shared.outbox.tree_cancels import CancelAnswer, CancelRequest
+from tasks_app.states import Action
+from tasks_app.wire.json_fields import Fields, read_object, read_string
+from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.strict_json import JsonNode, parse_document
+from tasks_app.wire.trace_context import read_traceparent
+
+BODY_DEPTH_MAX: Final = limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS
+_NUMBER_MAX: Final = 10**18  # of a position or a time, so that sums fit into 64 bits
+_NAMES_MAX: Final = 1000  # of the lists in a schedule's change
+# The required and the optional members of each kind of row.
+_MEMBERS: Final = {
+    "CALL": (("key", "position", "written_at", "task"), ("traceparent", "from_acceptance", "cancel")),
+    "CANCEL": (("task_id",), relayed_cancels.MEMBERS),
+    "SIGNAL": (("task_id", "name", "payload"), ()),
+    "SCHEDULE": (("reference", "position", "written_at", "name", "deleted", "times"), ("task", "own_options")),
+}
+
+
+@dataclass(frozen=True)
+class Delivery:
+    """One request of a relay. `is_over` says when to leave the remaining calls for another request.
+
+    `principal` may be a cached copy, because accepting calls reads the credential again. Commands use `reread`.
+    """
+
+    principal: Principal
+    actor: Actor
+    document: JsonNode
+    is_over: Callable[[], bool] = lambda: False
+    reread: Callable[[], Principal] | None = None
+
+    def answers(self) -> list[Answer]:
+        """Applies the rows, and returns an answer for each. Raises InvalidArgument if the request itself is invalid."""
+        body = read_object(self.document, required=("outbox", "sent_at", "rows"))
+        outbox, correction = body.required_identity("outbox"), clock_correction(_number(body, "sent_at"))
+        nodes = body.required_elements("rows", at_least=1, at_most=CANCELS_MAX)
+        answers: dict[int, Answer] = {}
+        calls: dict[int, Submission] = {}
+        commands: dict[int, Fields] = {}
+        stopped: set[str | None] = set()  # the sequences with a call that waits for an upgrade
+        for index, node in enumerate(nodes):
+            try:
+                row = _read_row(node)
+                if row.required_string("kind") != "CALL":
+                    row.required_identity("task_id" if "task_id" in row else "reference")  # for `_subjects`
+                    commands[index] = row
+                    continue
+                submission = self._submission(row, outbox, correction)
+            except OrbitError as error:
+                answers[index] = _answer_to(error)
+                if not answers[index].is_final and (task := node.members().get("task")):
+                    stopped.add(sequence_key_in(task.raw))
+            else:
+                if submission.request.sequence_key not in stopped - {None}:
+                    calls[index] = submission
+        answers |= zip(calls, self._accept(list(calls.values())), strict=True)
+        if commands:
+            current = self if self.reread is None else replace(self, principal=self.reread())
+            answers |= current._apply_commands(commands, outbox)
+        return [answers.get(index, Answer(Status.WAITING)) for index in range(len(nodes))]
+
+    def _submission(self, row: Fields, outbox: str, clock_correction: int) -> Submission:
+        key = check_idempotency_key([row.required_string("key")])
+        request, position = read_stored_task(row.required_node("task")), _position(row, outbox)
+        cancel = row.object("cancel", optional=("reason",))
+        return Submission(
+            key,
+            request,
+            digest(request, self.principal.policy),
+            actor=self.actor,
+            traceparent=read_traceparent(row.string("traceparent")),
+            enqueued_at=position.written_at + clock_correction,
+            from_acceptance=bool(row.boolean("from_acceptance")),
+            position=position,
+            canceled_by=None if cancel is None else Order(0, Criteria(), self.actor, relayed_cancels.reason_in(cancel)),
+        )
+
+    def _accept(self, calls: Sequence[Submission]) -> list[Answer]:
+        answers = []
+        for call, result in zip(calls, batches.accept_all(self.principal, calls, is_over=self.is_over), strict=True):
+            if result.receipt is not None:
+                answers.append(Answer(Status.DONE, result.receipt.task_id))
+            elif result.error is None:
+                answers.append(Answer(Status.UNANSWERED, code=batches.STOPPED_CODE, message=batches.STOPPED_MESSAGE))
+            elif isinstance(result.error, Unauthenticated):
+                answers.append(Answer(Status.WAITING))
+            elif call.canceled_by is not None and isinstance(result.error, PermissionDenied):
+                answers.append(Answer(Status.REFUSED, code=CANCEL_REFUSED, message=result.error.message))
+            else:
+                answers.append(_answer_to(result.error))
+        return answers
+
+    def _apply_commands(self, rows: dict[int, Fields], outbox: str) -> dict[int, Answer]:
+        """Applies the rows up to each task's cancels, then all those cancels together, and then the rest."""
+        subjects = self._subjects(rows)
+        answers: dict[int, Answer] = {}
+        blocked: set[str] = set()  # the subjects with a row that must be sent again
+        while rows:
+            cancels: dict[int, CancelRequest] = {}
+            behind_cancels: dict[int, Fields] = {}
+            for index, row in rows.items():
+                subject = subjects[index]
+                if subject in blocked:
+                    continue
+                if row.required_string("kind") != "CANCEL" and subject in map(subjects.get, cancels):
+                    behind_cancels[index] = row
+                    continue
+                try:
+                    match row.required_string("kind"):
+                        case "CANCEL":
+                            self.principal.require(Action.TASKS_CANCEL)
+                            cancels[index] = relayed_cancels.read_request(row)
+                        case "SIGNAL":
+                            answers[index] = self._signal(subject, row)
+                        case _:
+                            answers[index] = self._change_schedule(row, outbox)
+                except OrbitError as error:
+                    answers[index] = _answer_to(error)
+                if index in answers and not answers[index].is_final:
+                    blocked.add(subject)
+            by_task = self._cancel([(subjects[index], request) for index, request in cancels.items()])
+            answers |= {index: by_task[subjects[index]] for index in cancels}
+            blocked |= {task_id for task_id, answer in by_task.items() if not answer.is_final}
+            rows = behind_cancels
+        return answers
+
+    def _subjects(self, rows: dict[int, Fields]) -> dict[int, str]:
+        """Returns what each row concerns: the ID of its task, if that exists, or the reference of its schedule."""
+        named = {index: row.required_identity("task_id") for index, row in rows.items() if "task_id" in row}
+        ids = set(with_ids(Task, set(named.values())).values_list("pk", flat=True))
+        resolved = {name: references.resolve(self.principal.namespace_id, name) for name in set(named.values()) - ids}
+        subjects = {index: resolved.get(name) or name for index, name in named.items()}
+        return subjects | {
+            index: row.required_identity("reference") for index, row in rows.items() if index not in named
+        }
+
+    def _cancel(self, cancels: Sequence[tuple[str, CancelRequest]]) -> dict[str, Answer]:
+        """Applies the cancels as one operation, and returns an answer for each task."""
+        requests: dict[str, CancelRequest] = {}
+        for task_id, request in cancels:
+            requests[task_id] = requests[task_id].combined_with(request) if task_id in requests else request
+        handled = relayed_cancels.cancel_for_relay(self.principal, requests, self.actor) if requests else {}
+        answers = {task_id: _answer_to_cancel(answer) for task_id, answer in handled.items()}
+        for task_id in (
+            requests.keys() - handled.keys()
+        ):  # It is missing or out of scope. Canceling it alone says which.
+            try:
+                cancel_task(self.principal, task_id, relayed_cancels.cancel_of(requests[task_id], self.actor))
+                answers[task_id] = Answer(Status.UNFINISHED)  # It has arrived meanwhile, and joins the next operation.
+            except OrbitError as error:
+                answers[task_id] = _answer_to(error)
+        return answers
+
+    def _signal(self, task_id: str, row: Fields) -> Answer:
+        """Sends a signal. Its idempotency key depends only on the task and the name, so a repeat changes nothing."""
+        self.principal.require(Action.TASKS_SIGNAL)
+        name, payload = row.required_string("name"), row.required_node("payload").raw
+        if reason := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
+            raise InvalidArgument.field("name", reason)
+        if len(payload.encode()) > limits.SIGNAL_PAYLOAD_BYTES_MAX:
+            raise InvalidArgument.field("payload", f"must be at most {limits.SIGNAL_PAYLOAD_BYTES_MAX} bytes")
+        key = f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
+        try:
+            signals.signal(self.principal, task_id, name, payload, key=key, actor=self.actor)
+        except IdempotencyConflict:
+            raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
+        return Answer(Status.DONE)
+
+    def _change_schedule(self, row: Fields, outbox: str) -> Answer:
+        """Sets the schedule if the row has a task, and deletes those that it lists, unless a later change was made."""
+        principal, task = self.principal, row.node_of("task")
+        reference, position = row.required_identity("reference"), _position(row, outbox)
+        require_latest = partial(positions.advance, principal.namespace_id, reference, position)
+        try:
+            principal.require(Action.PLANS_MANAGE)
+            with suppress(positions.Overtaken):
+                if task is None:
+                    run_idempotent_transaction(require_latest)  # There may be no plan to delete yet.
+                else:
+                    times = row.required_node("times").raw
+                    text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{plan_task_of(task)}}}'
+                    editing.set_by_name(
+                        principal,
+                        row.required_string("name"),
+                        read_definition(parse_document(text, depth_max=BODY_DEPTH_MAX)),
+                        actor=self.actor,
+                        own_options=_names(row, "own_options"),
+                        first=require_latest,
+                    )
+                # When a task is renamed, its plans are renamed too, so a deletion also looks under their later names.
+                for name in _names(row, "deleted") or ():
+                    for plan_id in editing.ids_of(principal, name, renamed=task is None):
+                        deletion.delete_plan(principal, plan_id, actor=self.actor, first=require_latest)
+        except PermissionDenied as error:  # Another relay may have the permission.
+            return Answer(Status.LATER, code=error.code, message=error.message)
+        return Answer(Status.DONE)
+
+
+def _read_row(node: JsonNode) -> Fields:
+    kind_node = node.members().get("kind") if node.kind == "object" else None
+    if kind_node is None:
+        raise InvalidArgument.field(node.path, "must be an object with a kind")
+    kind = read_string(kind_node)
+    if kind not in _MEMBERS:
+        raise InvalidArgument.field(kind_node.path, f"its value {too_old.UNKNOWN_FIELD}")
+    required, optional = _MEMBERS[kind]
+    return read_object(node, required=("kind", *required), optional=optional)
+
+
+def _position(row: Fields, outbox: str) -> Position:
+    return Position(outbox, _number(row, "position"), _number(row, "written_at"))
+
+
+def _number(fields: Fields, name: str) -> int:
+    number = fields.required_integer(name)
+    if not 0 <= number <= _NUMBER_MAX:
+        raise InvalidArgument.field(fields.path(name), f"must be between 0 and {_NUMBER_MAX}")
+    return number
+
+
+def _names(row: Fields, member: str) -> list[str] | None:
+    nodes = row.elements(member, at_most=_NAMES_MAX)
+    return None if nodes is None else [read_string(node) for node in nodes]
+
+
+def _answer_to(error: OrbitError) -> Answer:
+    answer = Answer.of_error(error.code, error.message, error.retry_after_ms)
+    return answer._replace(queue_is_deleted=any("deleted" in detail for detail in error.details))
+
+
+def _answer_to_cancel(answer: CancelAnswer) -> Answer:
+    if answer.refusal is not None:
+        return Answer.of_error(answer.refusal_code or "FAILED_PRECONDITION", answer.refusal)
+    return Answer(answer.pending or Status.DONE)

@@ -140,9 +140,9 @@ SPECTACULAR_SETTINGS = {
     "SWAGGER_UI_FAVICON_HREF": "SIDECAR",
     "REDOC_DIST": "SIDECAR",
 }
-# Django gets the limit of batch requests, which is the largest. The server enforces the smaller limit of other paths as
-# the body streams in.
-DATA_UPLOAD_MAX_MEMORY_SIZE = limits.BATCH_BODY_BYTES_MAX
+# Django gets the limit of forms, which is the largest. The server enforces the smaller limits of other paths as the
+# body streams in.
+DATA_UPLOAD_MAX_MEMORY_SIZE = limits.FORM_BODY_BYTES_MAX
 
 # -- Page security
 COOKIE_PREFIX = "orbit_node_"  # keeps the cookies apart from those of another Django site on the same host

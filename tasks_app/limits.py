@@ -13,6 +13,7 @@ from tasks_app.shared.limits import *  # those that the SDK checks too
 MS_PER_DAY = 86_400_000
 
 # -- HTTP bodies and JSON
+FORM_BODY_BYTES_MAX = 2048 * KIB  # in the admin site; percent-encoding can triple the size of the largest value
 JSON_DEPTH_MAX = 64
 REFUSAL_SECONDS = 1.0  # delay before a capacity error, because clients would retry an immediate one immediately
 

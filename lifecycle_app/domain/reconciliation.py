@@ -36,8 +36,6 @@ from tasks_app.instants import process_now_us
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import AuditEntry
 
-_ACTION = "operation.reconcile"
-
 
 class Right(Enum):
     """The Django permissions that this app requires of operators."""
@@ -88,7 +86,9 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
     if verdict.decision is Decision.LOOKUP:
         return _look_up(verdict, upstream, actor)
     decision_id = ids.new_id(process_now_us())
-    context = AuditContext(actor, _ACTION, verdict.reason, {"decision": verdict.decision, "decision_id": decision_id})
+    context = AuditContext(
+        actor, _action(verdict), verdict.reason, {"decision": verdict.decision, "decision_id": decision_id}
+    )
 
     def run(tx: Tx) -> None:
         intent = _locked_as_seen(verdict)
@@ -107,7 +107,10 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         """Handles a lost COMMIT response. An audit entry with `decision_id` proves that the first try committed."""
         transitions.lock_intent(verdict.namespace_id, verdict.gid)
         entries = AuditEntry.objects.filter(
-            namespace_id=verdict.namespace_id, object_type=OBJECT_TYPE, object_id=str(verdict.gid), action=_ACTION
+            namespace_id=verdict.namespace_id,
+            object_type=OBJECT_TYPE,
+            object_id=str(verdict.gid),
+            action=context.action,
         )
         if not any(json.loads(entry.data or "{}").get("decision_id") == decision_id for entry in entries):
             run(tx)
@@ -115,6 +118,10 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
     run_transaction(run, on_unknown=lambda: run_transaction(retry_unless_committed))
     crash_points.point("lifecycle.reconcile.committed")
     return None
+
+
+def _action(verdict: Verdict) -> str:
+    return f"operation.reconcile_{verdict.decision.lower()}"
 
 
 def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditContext) -> None:
@@ -150,7 +157,9 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looku
     facts = {"found": looked_up.found, **looked_up.evidence}
     if looked_up.is_other_generation(verdict.seen_operation_id):
         facts["known_generation"] = looked_up.operation_id
-    context = AuditContext(actor, _ACTION, verdict.reason, {"decision": Decision.LOOKUP, "found": looked_up.found})
+    context = AuditContext(
+        actor, _action(verdict), verdict.reason, {"decision": Decision.LOOKUP, "found": looked_up.found}
+    )
 
     def run(tx: Tx) -> None:
         intent = _locked_as_seen(verdict)

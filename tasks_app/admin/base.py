@@ -41,7 +41,15 @@ from tasks_app.admin.display.columns import EMPTY, keep_last_day_in_utc
 from tasks_app.admin.display.json_viewer import with_member_hidden
 from tasks_app.admin.display.labels import apply_labels
 from tasks_app.admin.forms import stale_forms
-from tasks_app.admin.forms.actions import ActionForm, AdminAction, Outcome, StrOrPromise, operator_of_request
+from tasks_app.admin.forms.actions import (
+    LIST_FILTERS,
+    ActionForm,
+    AdminAction,
+    Outcome,
+    StrOrPromise,
+    operator_of_request,
+    with_list_filters,
+)
 from tasks_app.admin.lists.paging import KeysetChangeList, KeysetPaginator, Scanned, UnpagedChangeList
 from tasks_app.admin.lists.search import SearchMixin
 from tasks_app.databases.index_hints import PRIMARY
@@ -61,6 +69,10 @@ _RELATED: Final = {
 _UNPAGED: Final = "orbit_unpaged"  # an attribute of the request, because Django passes nothing else to `get_changelist`
 
 Route = tuple[str, Callable[..., Any], str]  # path, view, URL name
+
+
+def _keeping_list(request: HttpRequest, address: str) -> str:
+    return with_list_filters(address, request.GET.get(LIST_FILTERS, ""))
 
 
 def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
@@ -124,6 +136,13 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         context = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
         self._drop_blank_filters(request)
         return super().changelist_view(request, context)
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        """Gives each row the list's query string, for the link of its `row_button`."""
+        change_list = super().get_changelist_instance(request)
+        for row in change_list.result_list:
+            row.list_query = request.GET.urlencode()
+        return change_list
 
     def _drop_blank_filters(self, request: HttpRequest) -> None:
         """Removes empty filters from the query string. Without JavaScript, the filter form also sends those."""
@@ -245,6 +264,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
                 "target": target,
                 "is_live": True,  # a panel sets this to False if the object can no longer change
                 "action_buttons": self._object_action_buttons(request, operator, target),
+                "list_address": LIST_FILTERS in request.GET and self._list_address(request),
                 "panel_template": self.panel_template,
                 **self.panel(target, operator),
             }
@@ -257,7 +277,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         buttons = []
         for action in self.object_actions:
             if action.is_allowed_for(operator) and action.applies_to(target):
-                address = self.action_address(target, action)
+                address = _keeping_list(request, self.action_address(target, action))
                 # A button without a confirmation page posts the action's form itself.
                 form = self._fresh_form(request, action, target) if action.is_at_once else None
                 buttons.append((action, address, form))
@@ -279,6 +299,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         """Returns the URL of one of this model's views, such as "changelist" or "change"."""
         return reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_{view}", args=args)
 
+    def _list_address(self, request: HttpRequest) -> str:
+        """Returns the URL of the list, with the filters that it had when the operator left it."""
+        query = request.GET.get(LIST_FILTERS)
+        return self.address("changelist") + (f"?{query}" if query else "")
+
     def action_address(self, target: models.Model, action: AdminAction) -> str:
         return self.address("action", target.pk, action.name)
 
@@ -287,7 +312,8 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         for action in self.object_actions:
             if action.name in names and action.applies_to(row):
                 link = '<a class="orbit-button orbit-button-small" href="{}">{}</a>'
-                return format_html(link, self.action_address(row, action), action.title)
+                address = with_list_filters(self.action_address(row, action), getattr(row, "list_query", ""))
+                return format_html(link, address, action.title)
         return EMPTY
 
     def authorize(self, request: HttpRequest, *rights: Enum) -> None:
@@ -310,7 +336,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         target = self.get_object(request, object_id)
         if target is None:
             messages.warning(request, _("This object no longer exists."))
-            return redirect(self.address("changelist"))
+            return redirect(self._list_address(request))
         if not admin_action.is_allowed_for(operator_of_request(request)):
             raise PermissionDenied
         if request.method == "POST":
@@ -349,8 +375,8 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
                 messages.error(request, error_messages.explain(error))
             return self._action_page(request, action, form)
         clear_attention_cache()  # The action may have resolved something that the dashboard lists as needing attention.
-        back = self.address("changelist") if outcome.is_deleted else self.address("change", target.pk)
-        return self.report(request, action, outcome, outcome.address or back)
+        page = _keeping_list(request, outcome.address or self.address("change", target.pk))
+        return self.report(request, action, outcome, self._list_address(request) if outcome.is_deleted else page)
 
     def report(self, request: HttpRequest, action: AdminAction, outcome: Outcome, back: str) -> HttpResponse:
         """Shows the outcome of an action, and leads to the page `back`."""
@@ -381,7 +407,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             "target": target,
             "object": target,  # for the theme's breadcrumbs
             "fits": action.applies_to(target),  # If not, the page has no form.
-            "back": self.address("change", target.pk),
+            "back": _keeping_list(request, self.address("change", target.pk)),
             "evidence_template": self.evidence_template or self.panel_template,
             **self.panel(target, operator_of_request(request)),
         }

@@ -53,7 +53,7 @@ def test_one_group_is_resolved_with_an_audit_entry_for_each_task(world: World, o
     assert "2 of 2 resolved" in resolve(operator, shown[0].query, "FAILED")
 
     assert still_unknown() == {other_handler, f.id_of(other_incident)}
-    audited = AuditEntry.objects.filter(action="task.reconcile", actor=operator.user.username, reason="mended")
+    audited = AuditEntry.objects.filter(action="task.reconcile_failed", actor=operator.user.username, reason="mended")
     assert sorted(entry.object_id for entry in audited) == chosen
     assert "1 of 1 resolved" in resolve(operator, shown[1].query)
     assert "Nothing is left to resolve" in text(operator.get(f"{url('unknown')}?{shown[0].query}"))

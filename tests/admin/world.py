@@ -210,16 +210,18 @@ ADMINS = ("admin",)
 WHY = {"reason": "I looked"}
 
 CASES: dict[str, Case] = {
-    "task.reconcile": Case(World.unknown, "task.reconcile", OPERATORS, {"decision": "FAILED", "result": "", **WHY}),
+    "task.reconcile": Case(
+        World.unknown, "task.reconcile_failed", OPERATORS, {"decision": "FAILED", "result": "", **WHY}
+    ),
     "task.decide": Case(
-        World.half_done, "task.reconcile", OPERATORS, {"decision": "CONTINUE", "result": '{"id": 7}', **WHY}
+        World.half_done, "task.reconcile_continue", OPERATORS, {"decision": "CONTINUE", "result": '{"id": 7}', **WHY}
     ),
     "task.correct": Case(
         World.misinformed, "task.correct-step", OPERATORS, {"step": "charge the card", "result": '{"id": 7}', **WHY}
     ),
     "task.signal": Case(World.waiting, "task.signal", OPERATORS, {"name": "approved", "payload": "", **WHY}),
     "task.retry": Case(World.failed_safely, "task.replayed", OPERATORS, {}),
-    "task.undo-retry": Case(World.retried, "task.cancel", OPERATORS, {}),
+    "task.undo-retry": Case(World.retried, "task.replay_undone", OPERATORS, {}),
     "task.cancel": Case(World.ready, "task.cancel", OPERATORS, WHY),
     "task.run-now": Case(lambda world: world.ready(delay_ms=3_600_000), "task.run_now", OPERATORS, WHY),
     "task.replay": Case(World.failed, "task.replayed", OPERATORS, {"priority": "3", **WHY}),
@@ -238,8 +240,8 @@ CASES: dict[str, Case] = {
     "queue.lift-hold": Case(World.held_queue, "queue.lift_hold", OPERATORS, {}),
     "queue.delete": Case(World.unused_queue, "queue.delete", ADMINS, WHY),
     "queue.limits": Case(World.queue, "queue.change", ADMINS, {"max_running": "7", "weight": "1"}),
-    "fairnesskey.pause": Case(World.fairness_key, "queue.change_key", OPERATORS, WHY),
-    "fairnesskey.resume": Case(lambda world: world.fairness_key(paused=True), "queue.change_key", OPERATORS, {}),
+    "fairnesskey.pause": Case(World.fairness_key, "queue.pause_key", OPERATORS, WHY),
+    "fairnesskey.resume": Case(lambda world: world.fairness_key(paused=True), "queue.resume_key", OPERATORS, {}),
     "fairnesskey.lift-hold": Case(World.held_key, "queue.lift_hold", OPERATORS, {}),
     "fairnesskey.limits": Case(World.fairness_key, "queue.change_key", ADMINS, {"weight": "3", "max_running": "7"}),
     "handler.pause": Case(World.handler, "handler.pause", OPERATORS, WHY),

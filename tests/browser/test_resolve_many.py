@@ -45,6 +45,6 @@ def test_fifty_tasks_are_resolved_within_six_clicks_from_the_mail(world: World, 
 
     assert 1 + int(page.evaluate("sessionStorage.clicks")) <= 6  # The first click is on the link.
     assert Task.objects.filter(state="READY").count() == 50
-    audited = AuditEntry.objects.filter(action="task.reconcile", actor="operator-0", reason="Not at the bank")
+    audited = AuditEntry.objects.filter(action="task.reconcile_retry", actor="operator-0", reason="Not at the bank")
     assert sorted(entry.object_id for entry in audited) == sorted(task_ids)
     assert page.faults == []

@@ -222,7 +222,7 @@ class Site:
         return [entry.action for entry in entries.order_by("pk")]
 
     def decisions(self) -> list[AuditEntry]:
-        return list(AuditEntry.objects.filter(action="operation.reconcile"))
+        return list(AuditEntry.objects.filter(action__startswith="operation.reconcile_"))
 
     def everything(self) -> list[object]:
         """What a refusal must leave as it was."""

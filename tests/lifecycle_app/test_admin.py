@@ -420,7 +420,7 @@ class TestTenants:
             for method in (client.get, client.post):
                 assert method(decide_address(intent, decision), form_of(intent)).status_code == 302
         assert site.state(GID) == "UNKNOWN"
-        assert "operation.reconcile" not in site.audited(GID)
+        assert not site.decisions()
 
     @in_turn("decision", [Decision.SUBMITTED, Decision.NOT_SUBMITTED, Decision.LOOKUP])
     def test_a_page_that_omits_its_permission_check_can_do_no_harm(
@@ -431,7 +431,7 @@ class TestTenants:
         page = client.post(decide_address(intent, decision), form_of(intent))
         assert "no such operation" in text(page)
         assert (site.state(GID), site.play.asked()) == ("UNKNOWN", asked)
-        assert "operation.reconcile" not in site.audited(GID)
+        assert not site.decisions()
 
 
 @in_turn("decision", list(Decision))

@@ -47,6 +47,12 @@ NO_BODY_STATUSES = frozenset({204, 304})
 CONTROL_BYTES = re.compile(rb"[\x00\n\x0b\x0c\r\x1c-\x1e\x85]")
 
 
+def _body_bytes_max(path: bytes) -> int:
+    if path.startswith(b"/admin/"):
+        return limits.FORM_BODY_BYTES_MAX
+    return limits.BATCH_BODY_BYTES_MAX if path == BATCH_PATH else limits.BODY_BYTES_MAX
+
+
 class OrbitRequest(http.Request):
     """One request and its response. It belongs to the event loop's thread; any thread may read `gone`."""
 
@@ -76,7 +82,7 @@ class OrbitRequest(http.Request):
         """Sets the body limit for the path, and refuses a larger declared length. Called after the headers."""
         target, _ = origin_form(self.channel._path)
         path = unquote_to_bytes(target.split(b"?", 1)[0])
-        self._body_bytes_max = limits.BATCH_BODY_BYTES_MAX if path == BATCH_PATH else limits.BODY_BYTES_MAX
+        self._body_bytes_max = _body_bytes_max(path)
         self.content = BytesIO()
         if length is not None and length > self._body_bytes_max:
             self.channel.refuse(refusals.body_too_large(self._body_bytes_max))

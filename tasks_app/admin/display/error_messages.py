@@ -63,6 +63,7 @@ MESSAGES: Final = (
     gettext_noop("expires_in: the credential has expired: specify when the new one expires"),
     gettext_noop("the schedule of this version is not valid on this node"),
     gettext_noop("the new task has started: cancel it instead"),
+    gettext_noop("the new task has already ended, so there is nothing to undo"),
     gettext_noop("a parent task is waiting for the new task: cancel it instead"),
     gettext_noop("the task has already received this signal"),
     gettext_noop("the task was not replayed"),

@@ -9,7 +9,8 @@ import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
+from urllib.parse import urlencode
 
 import structlog
 from django import forms
@@ -26,6 +27,13 @@ from tasks_app.errors import OrbitError
 
 StrOrPromise = str | Promise
 FormData = dict[str, Any]
+LIST_FILTERS: Final = "_changelist_filters"  # Django's parameter for the query string of the list that a page came from
+
+
+def with_list_filters(address: str, query: str) -> str:
+    """Adds a list's query string to the address, so that the operator can return to that list after an action."""
+    separator = "&" if "?" in address else "?"
+    return f"{address}{separator}{urlencode({LIST_FILTERS: query})}" if query else address
 
 
 def operator_of_request(request: HttpRequest) -> Operator:

@@ -20,7 +20,7 @@ from tasks_app.admin.access.tenant_scope import NO_TENANT, application_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.display import calls, columns, error_messages
-from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.forms.actions import LIST_FILTERS, operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator, Right
@@ -132,13 +132,14 @@ class BulkOperationAdmin(OrbitModelAdmin):
             if request.method == "POST":
                 change = bulk.stop if "stop" in request.POST else bulk.resume
                 change(operator, bulk_id)
-                return redirect("admin:tasks_app_bulk_operation", bulk_id)
+                return redirect(request.get_full_path())
             progress = bulk.get(operator, bulk_id)
         except NotFound:
             raise Http404 from None
         except DomainPermissionDenied as error:
             raise PermissionDenied from error
         context = _summary(progress) | _results_page(request, progress)
+        context["list_query"] = request.GET.get(LIST_FILTERS, "")
         if not progress.remaining:
             clear_attention_cache()  # the page stops refreshing, so the menu must have its final counts
         return self.render(request, "operation.html", TITLES[BulkVerb(progress.operation.verb)], **context)

@@ -21,7 +21,7 @@ from django.contrib import admin, messages
 from django.core import signing
 from django.core.exceptions import PermissionDenied
 from django.db.models import Count, Exists, OuterRef, Q, QuerySet
-from django.http import Http404, HttpRequest, HttpResponse
+from django.http import Http404, HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
@@ -33,7 +33,7 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.display import calls, error_messages
 from tasks_app.admin.display.labels import state_label
 from tasks_app.admin.forms import fields
-from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.forms.actions import LIST_FILTERS, operator_of_request, with_list_filters
 from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
 from tasks_app.admin.task_actions.delayed_selection import (
@@ -42,7 +42,7 @@ from tasks_app.admin.task_actions.delayed_selection import (
     delayed_summary,
     includes_delayed,
 )
-from tasks_app.admin.task_actions.outbox_selection import arrival_order, covers_outboxes
+from tasks_app.admin.task_actions.outbox_selection import arrival_order, covers_outboxes, has_filters
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
@@ -181,8 +181,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             raise Http404
         verb, operator = _VERBS[action.lower()], operator_of_request(request)
         self.authorize(request, bulk.RIGHTS[verb])
-        # the task list with this request's filters and search, without a page of rows
-        listing = self.change_list(request)
+        listing = selected_list(self, request)
         if request.method != "POST":
             return self._select(request, listing, verb)
         try:
@@ -202,8 +201,8 @@ class BulkSelectionPages(OrbitModelAdmin):
             try:
                 bulk_id = self._store(request, listing, selection, form)
                 if bulk_id is None:  # No task was left to cancel, so there is no operation to show.
-                    return redirect(f"{self.address('changelist')}?{request.GET.urlencode()}")
-                return redirect("admin:tasks_app_bulk_operation", bulk_id)
+                    return redirect(f"{self.address('changelist')}?{list_query(request)}")
+                return to_operation(request, bulk_id)
             except IdempotencyConflict:
                 messages.warning(
                     request, _("This form was already sent with other values. Review the selection again.")
@@ -320,7 +319,9 @@ class BulkSelectionPages(OrbitModelAdmin):
             "unsafe": unsafe_count if form.verb is BulkVerb.REPLAY else 0,
             "covers_outboxes": is_cancel and covers_outboxes(request),
             "listing": listing,
-            "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
+            "has_unknown": any(state == TaskState.UNKNOWN for _queue_id, _handler_id, state, *_rest in groups),
+            "is_unfiltered": not has_filters(request),
+            "back": f"{self.address('changelist')}?{list_query(request)}",
         }
         if form.verb is BulkVerb.RUN_NOW:
             scheduled = self._eligible(request, listing, form.verb, with_delayed=True)
@@ -459,4 +460,22 @@ def to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -
     if request.POST.get("select_across") == "1":  # Django's "Select all" link was used.
         return redirect(f"{address}?{request.GET.urlencode()}")
     task_ids = chosen.order_by("task_id").values_list("task_id", flat=True)
-    return redirect(f"{address}?task_id__in={','.join(task_ids)}")
+    return redirect(with_list_filters(f"{address}?task_id__in={','.join(task_ids)}", request.GET.urlencode()))
+
+
+def selected_list(model_admin: OrbitModelAdmin, request: HttpRequest) -> KeysetChangeList:
+    """Returns the task list with a confirmation page's filters and search, without a page of rows."""
+    filters = request.GET.copy()
+    filters.pop(LIST_FILTERS, None)
+    request.GET = filters  # type: ignore[assignment]
+    return model_admin.change_list(request)
+
+
+def list_query(request: HttpRequest) -> str:
+    """Returns the query string of the task list that has led to this confirmation page."""
+    query = QueryDict(request.META.get("QUERY_STRING"))
+    return query.get(LIST_FILTERS, "") if "task_id__in" in query else query.urlencode()
+
+
+def to_operation(request: HttpRequest, bulk_id: str) -> HttpResponse:
+    return redirect(with_list_filters(reverse("admin:tasks_app_bulk_operation", args=[bulk_id]), list_query(request)))

@@ -110,7 +110,7 @@ class CancelForm(ReasonForm):
 @ACTIONS.add(
     "cancel-unknown",
     _("Cancel task"),
-    _("The task will be canceled unless its work has already taken effect."),
+    _("The task will not run again, but must still be resolved. It ends as canceled if its work had no effect."),
     form=CancelForm,
     applies_to=lambda task: _is_cancelable(task) and task.state == TaskState.UNKNOWN,
 )

@@ -39,5 +39,5 @@ def delayed_summary(request: HttpRequest, scheduled: QuerySet[Task], *, groups_m
         "count": sum(group["tasks"] for group in groups),
         "groups": groups[:groups_max],
         "in_other_groups": sum(group["tasks"] for group in groups[groups_max:]),
-        "other_choice": f"{other_page}?{request.GET.urlencode()}",
+        "other_choice": f"{other_page}?{request.META.get('QUERY_STRING', '')}",
     }

@@ -31,6 +31,10 @@ _ARRIVAL_FILTERS: Final = {
 }
 
 
+def has_filters(request: HttpRequest) -> bool:
+    return bool(_filters(request))
+
+
 def covers_outboxes(request: HttpRequest) -> bool:
     """Returns whether a standing cancel can apply all of the list's filters. A search, for example, rules it out."""
     return _filters(request).keys() <= _ARRIVAL_FILTERS

@@ -17,7 +17,6 @@ from django.core import signing
 from django.core.exceptions import PermissionDenied
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.shortcuts import redirect
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
@@ -28,7 +27,14 @@ from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
-from tasks_app.admin.task_actions.bulk_selection import FORM_SECONDS_MAX, FORM_TASKS_MAX, read_selected, to_confirmation
+from tasks_app.admin.task_actions.bulk_selection import (
+    FORM_SECONDS_MAX,
+    FORM_TASKS_MAX,
+    read_selected,
+    selected_list,
+    to_confirmation,
+    to_operation,
+)
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
@@ -117,7 +123,7 @@ class ResolveSelectionPage(OrbitModelAdmin):
         form = _sent_form(request) if request.method == "POST" else None
         if form is not None and form.is_valid():
             try:
-                return redirect("admin:tasks_app_bulk_operation", _store(request, form))
+                return to_operation(request, _store(request, form))
             except IdempotencyConflict:
                 messages.warning(
                     request, _("This form was already sent with other values. Review the selection again.")
@@ -125,7 +131,7 @@ class ResolveSelectionPage(OrbitModelAdmin):
                 form = None
             except OrbitError as error:
                 messages.error(request, error_messages.explain(error))
-        listing = self.change_list(request)
+        listing = selected_list(self, request)
         form = form or _new_form(request, listing)
         context = {
             "form": form,

@@ -28,8 +28,9 @@ from tasks_app.admin.lists.search import SearchMode
 from tasks_app.admin.tasks import list_tabs, reasons, run_times, task_filters, task_search, task_tags
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
-from tasks_app.databases.index_hints import PRIMARY
+from tasks_app.databases.index_hints import PRIMARY, with_ids
 from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.controls.replays import WAS_UNDONE
 from tasks_app.domain.tasks.ordering.sequences import is_behind
 from tasks_app.domain.tasks.records.placeholders import is_placeholder
 from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
@@ -158,7 +159,10 @@ class TaskList(OrbitModelAdmin):
         suspended = reasons.suspended_ids(rows)  # the tasks that wait for a signal, child tasks or the end of a sleep
         waits |= list_details(rows)  # task ID -> a phrase about an UNKNOWN task
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
+        canceled_replays = [task.pk for task in rows if task.replayed_from and task.state == TaskState.CANCELED]
+        undone = set(with_ids(Task, canceled_replays).filter(WAS_UNDONE).values_list("pk", flat=True))
         for task in rows:
+            task.is_undone = task.pk in undone
             task.has_waited = task.pk in have_waited
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
             task.is_suspended = task.task_id in suspended
@@ -290,6 +294,8 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 
     If this page shows all matches, its tasks are checked. Otherwise the states that the filters allow decide.
     """
+    if not change_list.result_list:
+        return set()
     has_other_pages = change_list.first_address or change_list.previous_address or change_list.next_address
     has_scan_stopped_early = bool(change_list.scanned_rows)
     if has_other_pages or has_scan_stopped_early:
@@ -308,8 +314,10 @@ def _is_exempt(task: Any, action: str) -> bool:
     if action == "run-now":
         # A task that is "behind" waits for an earlier task of its sequence.
         return bool(task.is_suspended) or is_placeholder(task) or is_behind(task)
-    # A task is not replayed twice, or dismissed after a replay. A superseded one was replaced by a later call.
-    return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))
+    if action == "replay" and task.is_undone:
+        return True
+    # A task is replayed or dismissed once. A superseded one was replaced by a later call.
+    return action in ("replay", "dismiss") and bool(task.replayed_as or task.superseded_by or task.dismissed_at)
 
 
 def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:

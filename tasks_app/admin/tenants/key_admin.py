@@ -23,10 +23,12 @@ from tasks_app.admin.lists.paging import mark_indexed
 from tasks_app.admin.tasks.task_filters import OwnerFilter
 from tasks_app.admin.tenants import key_actions, key_summary
 from tasks_app.admin.tenants.limit_forms import limit_text, start_rate_text
+from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.ids import is_id
 from tasks_app.instants import process_now_us
-from tasks_app.models import FairnessKey, Queue
+from tasks_app.models import FairnessKey, Queue, Task
+from tasks_app.states import UNFINISHED
 
 
 class PausedFilter(filters.OnlyFilter):
@@ -171,6 +173,8 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         """Returns the context of `panel_template`, which is all that a key's page shows."""
         queue, name = target.queue, target.fairness_key
         row = key_summary.of_key(queue, name)  # None if counting would be slow
+        unfinished = Task.objects.filter(queue_id=queue.pk, state__in=sorted(UNFINISHED), fairness_key=name)
+        may_cancel = operator.may(Right.CANCEL_MANY) and using_index(unfinished, "task_of_fairness_key").exists()
         return {
             "figures": _figures(row),
             "settings": [
@@ -181,7 +185,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
             ],
             "tasks_address": key_links.tasks(queue.pk, name),
             # This is a URL, or False to hide the button.
-            "cancel_address": operator.may(Right.CANCEL_MANY) and key_links.cancellation(queue.pk, name),
+            "cancel_address": may_cancel and key_links.cancellation(queue.pk, name),
         }
 
 

@@ -112,11 +112,12 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
     if any(quotas.get(name) is not None for name in count_parts.LIMITS):
         count_parts.close_application(tx, application_id)
     rows = Application.objects.filter(application_id=application_id)
-    # Locked, so that no start is spent between this read and the change.
-    budget = budget_of(rows.select_for_update().get()) if "start_rate" in quotas else None
+    before = rows.select_for_update().get()  # Locked, so that no start is spent between this read and the change.
+    budget = budget_of(before) if "start_rate" in quotas else None
     # `columns_of` carries the remaining starts of `budget` over to a changed start rate.
     rows.update(**columns_of(quotas, budget, tx.now_us))
-    audit.write(tx, actor, "application.set", "application", application_id, data=dict(quotas))
+    data = {"before": {name: getattr(before, name) for name in quotas}, "after": dict(quotas)}
+    audit.write(tx, actor, "application.set", "application", application_id, data=data)
     # A raised limit may allow tasks to run, so wake the claims that found nothing.
     namespace_ids = Namespace.objects.filter(application_id=application_id).values_list("namespace_id", flat=True)
     hints = [Hint(HintKind.LIMITS_CHANGED, namespace_id=namespace_id) for namespace_id in namespace_ids]

@@ -71,10 +71,11 @@ def amend(
             message = f"the queue has {count} keys with exceptions and the limit is {maximum}; reset other keys first"
             raise limit_reached("keys", message, maximum=maximum, current=count)
         key_settings.store(tx, queue_id, key, after)
+        action = "queue.change_key"
+        if after._replace(paused=before.paused) == before:
+            action = "queue.pause_key" if after.paused else "queue.resume_key"
         data = {"key": key, "before": before._asdict(), "after": after._asdict()}
-        audit.write(
-            tx, actor, "queue.change_key", "queue", queue_id, namespace_id=caller.namespace_id, reason=reason, data=data
-        )
+        audit.write(tx, actor, action, "queue", queue_id, namespace_id=caller.namespace_id, reason=reason, data=data)
         # A raised limit or a resumed key may allow tasks to run, so wake the claims that found nothing.
         hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=caller.namespace_id, queue_id=queue_id)
         tx.after_commit(lambda: publish(hint))

@@ -106,5 +106,19 @@ document.addEventListener("submit", (event) => {
   if (!form) return;
   if (form.dataset.orbitSent) event.preventDefault();
   form.dataset.orbitSent = "1";
+  reuseKey(form);
 });
+// Going back loads a form again with a new `key`, and the browser restores what was typed. The history entry remembers
+// the key with which these values were sent, so that the server recognizes the repeat. Other values get another key.
+function reuseKey(form) {
+  const key = form.querySelector("input[type=hidden][name=key]");
+  if (!key) return;
+  const values = [...new FormData(form)].filter(([name]) => !["key", "csrfmiddlewaretoken"].includes(name));
+  let checksum = 0; // The values may be sensitive, so they are not stored.
+  for (const character of JSON.stringify([form.action, values])) checksum = (checksum * 131 + character.codePointAt(0)) % 35184372088777;
+  const sent = history.state?.orbitSent;
+  if (sent?.checksum === checksum) key.value = sent.key;
+  else if (sent?.key === key.value) key.value = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  history.replaceState({ ...history.state, orbitSent: { checksum, key: key.value } }, "");
+}
 addEventListener("pageshow", () => document.querySelectorAll("form.orbit-form").forEach((form) => delete form.dataset.orbitSent));

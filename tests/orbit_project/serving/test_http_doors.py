@@ -24,7 +24,7 @@ def chunks(count: int, size: int = 64 * KIB) -> bytes:
     [
         ("/v1/echo", LIMIT),
         ("/v1/unknown", LIMIT),
-        ("/admin/", LIMIT),
+        ("/admin/", limits.FORM_BODY_BYTES_MAX),
         ("/v1/tasks:batch", limits.BATCH_BODY_BYTES_MAX),
         ("/v1/tasks%3Abatch", limits.BATCH_BODY_BYTES_MAX),
         ("/v1/tasks:batch?x=1", limits.BATCH_BODY_BYTES_MAX),

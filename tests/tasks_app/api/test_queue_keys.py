@@ -102,7 +102,7 @@ def test_a_change_is_audited_and_announced_once_however_often_it_is_sent(
 ):
     for _ in range(2):
         set_key(caller, paused=True)
-    entry = AuditEntry.objects.get(action="queue.change_key", object_id=tenant.queue_id)
+    entry = AuditEntry.objects.get(action="queue.pause_key", object_id=tenant.queue_id)
     assert json.loads(entry.data) == {"key": "a", "before": DEFAULTS, "after": {**DEFAULTS, "paused": True}}
     assert [(hint.kind, hint.queue_id) for hint in told] == [(HintKind.LIMITS_CHANGED, tenant.queue_id)]
 
@@ -111,7 +111,7 @@ def test_amending_one_setting_keeps_the_others(caller: Caller, tenant: Tenant):
     set_key(caller, **EXCEPTIONS)
     queue_keys.amend(tenant.principal, tenant.queue_id, "a", {"paused": False}, actor=f.SYSTEM, reason="paid")
     assert caller.items(path(caller)) == [{"key": "a", **EXCEPTIONS, "paused": False, **IDLE}]
-    assert AuditEntry.objects.filter(action="queue.change_key", reason="paid").count() == 1
+    assert AuditEntry.objects.filter(action="queue.resume_key", reason="paid").count() == 1
 
 
 def test_at_the_limit_of_exceptions_only_a_further_key_is_refused(caller: Caller, monkeypatch: pytest.MonkeyPatch):

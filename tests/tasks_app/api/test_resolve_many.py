@@ -58,7 +58,7 @@ def test_a_repeated_request_audits_each_task_once(tenant: Tenant, caller: Caller
     for _ in range(2):
         assert resolve(caller, tasks, decision).data == {"resolved": task_ids, "skipped": [], "remaining": []}
     assert {f.state(task_id) for task_id in task_ids} == {state}
-    audited = AuditEntry.objects.filter(action="task.reconcile", reason="checked")
+    audited = AuditEntry.objects.filter(action__startswith="task.reconcile_", reason="checked")
     assert sorted(entry.object_id for entry in audited) == task_ids
 
 

@@ -45,7 +45,7 @@ def test_a_change_is_audited(tenant: Tenant) -> None:
     run("set", "shop", "--max-running", "4")
     entry = AuditEntry.objects.get(action="application.set", actor="orbit_application")
     assert (entry.object_id, entry.actor_kind) == (tenant.application_id, "COMMAND")
-    assert json.loads(entry.data) == {"max_running": 4}
+    assert json.loads(entry.data) == {"before": {"max_running": None}, "after": {"max_running": 4}}
 
 
 @in_turn(

@@ -296,6 +296,9 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         if source is None or new is None or source.namespace_id != principal.namespace_id:
             raise errors.FailedPrecondition("the task was not replayed")
         principal.require_queue(source.queue_id)
+        if new.state in FINAL_STATES:
+            message = "the new task has already ended, so there is nothing to undo"
+            raise errors.FailedPrecondition.about("task_id", "has ended", message, task_id=new.task_id)
         # A task that waits between attempts has started. Replaying the original again would repeat its steps.
         if source.replayed_as != new.task_id or new.state not in NOT_STARTED or new.attempts:
             message = "the new task has started: cancel it instead"
@@ -312,6 +315,8 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         # The cancel must not trigger `on_failure`, which has already been told of the original's failure.
         watches.forget_failure(new.task_id)
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
+        data = {"replayed_as": new.task_id}
+        ledger.write_audit(actor, "task.replay_undone", source, revision=source.revision - 1, data=data)
         ledger.flush()
 
     run_transaction(run)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks.unknown.reconciliation import Decision, Verdict, reconcile
+from tasks_app.domain.tasks.unknown.reconciliation import RECONCILE, Decision, Verdict, reconcile
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_found
 from tasks_app.models import Attempt, AuditEntry, Task
@@ -73,7 +73,7 @@ def _has_reported_success(task: Task) -> bool:
 
 def _is_repeat(task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor) -> bool:
     """Whether the actor has made this decision about this revision already, in any request."""
-    entries = AuditEntry.objects.filter(object_id=task_id, action="task.reconcile", revision_before=revision)
+    entries = AuditEntry.objects.filter(object_id=task_id, action__startswith=RECONCILE, revision_before=revision)
     ours = (actor.kind, actor.name, reason, decision.value)
     return any(
         (entry.actor_kind, entry.actor, entry.reason, json.loads(entry.data or "")["decision"]) == ours

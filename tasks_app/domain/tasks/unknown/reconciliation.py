@@ -26,7 +26,9 @@ from tasks_app.rules.attempt_items import error_json
 from tasks_app.states import Action, EventType, StepState, TaskState
 
 RECONCILED_AS_FAILED = "RECONCILED_AS_FAILED"
-CORRECT_STEP = "task.correct-step"  # the action in the audit log
+# The actions in the audit log. That of a decision ends in its name, as in `task.reconcile_retry`.
+RECONCILE = "task.reconcile"
+CORRECT_STEP = "task.correct-step"
 
 
 class Decision(Enum):
@@ -111,13 +113,14 @@ def decide(tx: Tx, row: TaskRow, verdict: Verdict, actor: Actor) -> None:
     if verdict.source is not None:
         data["source"] = verdict.source.value
     ledger.move(row, state, event=EventType.RECONCILED, data={**data, "reason": verdict.reason}, changes=changes)
-    ledger.write_audit(actor, "task.reconcile", row, revision=revision, reason=verdict.reason, data=data)
+    action = f"{RECONCILE}_{verdict.decision.value.lower()}"
+    ledger.write_audit(actor, action, row, revision=revision, reason=verdict.reason, data=data)
     ledger.flush()
 
 
 def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
     """Whether the audit log has this exact decision. A revision has at most one, possibly made by another operator."""
-    entries = AuditEntry.objects.filter(object_id=task_id, action="task.reconcile", revision_before=revision)
+    entries = AuditEntry.objects.filter(object_id=task_id, action__startswith=RECONCILE, revision_before=revision)
     ours = (actor.kind, actor.name, actor.request_id, verdict.reason, verdict.decision.value)
     return any(
         (entry.actor_kind, entry.actor, entry.request_id, entry.reason, json.loads(entry.data or "")["decision"])

@@ -67,7 +67,7 @@ def test_done_counts_at_once_and_is_audited(worker: Worker):
     assert not is_left_to_operator(task)
     assert worker.answer(Finding.DONE, result="1.10") is Answer.COMMITTED
     assert (f.state(task), f.row(task).result, f.events_of(task)[-1]) == (S.SUCCEEDED, "1.10", "RECONCILED")
-    entry = AuditEntry.objects.get(action="task.reconcile")
+    entry = AuditEntry.objects.get(action="task.reconcile_succeeded")
     assert json.loads(entry.data) == {"decision": "SUCCEEDED", "source": "INQUIRY"}
 
 

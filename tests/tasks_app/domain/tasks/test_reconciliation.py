@@ -45,7 +45,7 @@ def test_a_decision_settles_the_task_and_records_who_and_why(
     assert f.queue_row(tenant.queue_id).unfinished == unfinished
     event = f.rows_of("orbit_event", "type = 'RECONCILED'")[0]
     assert json.loads(event.data) == {"decision": decision.value, "reason": "the bank says so"}
-    (entry,) = f.rows_of("orbit_audit_entry", "action = 'task.reconcile'")
+    (entry,) = f.rows_of("orbit_audit_entry", "action = %s", [f"task.reconcile_{decision.value.lower()}"])
     assert (entry.reason, entry.revision_before, entry.revision_after, json.loads(entry.data)) == (
         "the bank says so", revision, revision + 1, {"decision": decision.value}
     )  # fmt: skip

@@ -92,6 +92,7 @@ def faults(check: str) -> str:
         ("counters", "UPDATE orbit_queue SET running = 0", "running is 0, but counting the tasks gives 1"),
         ("counters", "UPDATE orbit_application SET unfinished = 2", "unfinished is 2, but counting the tasks gives 1"),
         ("counters", "UPDATE orbit_resource_key SET held = 0", "held is 0, but counting the tasks gives 1"),
+        ("attempts", "UPDATE orbit_task SET restored_at = 99", "has the lower fencing token 1"),
         ("attempts", "DELETE FROM orbit_attempt", "was started 1 times, but its attempt numbers are []"),
         ("attempts", "UPDATE orbit_attempt SET fencing_token = 99", "its attempts have [99]"),
         (

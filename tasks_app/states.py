@@ -71,6 +71,13 @@ class AttemptState(models.TextChoices):
     WAITING = "WAITING", "Waiting"  # suspended until a time, a signal or the end of its children
 
 
+class WaitKind(models.TextChoices):
+    """What a step that records a deadline belongs to."""
+
+    SLEEP = "SLEEP", "Sleep"
+    SIGNAL = "SIGNAL", "Signal"  # the timeout of a wait for the signal with the step's name
+
+
 class StepState(models.TextChoices):
     """What is known of a step of a task."""
 

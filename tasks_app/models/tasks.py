@@ -16,7 +16,7 @@ from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, I
 from tasks_app.models.constraints import at_least, check, exactly_when, in_range, is_member, only_when
 from tasks_app.models.generated import ATTENTION, DISPATCH_AT, WAKE_AT, computed
 from tasks_app.models.tenancy import Application, Handler, Namespace, Queue, ResourceKey
-from tasks_app.states import FINAL_STATES, LEASED, AttemptState, Lane, RetryMode, Steps, StepState, TaskState
+from tasks_app.states import FINAL_STATES, LEASED, AttemptState, Lane, RetryMode, Steps, StepState, TaskState, WaitKind
 
 _STORED_RETRY_MODES = {mode.value: mode.label for mode in (RetryMode.NEVER, RetryMode.SAFE)}
 
@@ -343,6 +343,9 @@ class Step(models.Model):
         null=True, db_comment="how long its external calls may take to arrive; NULL: no reconcile function"
     )
     reconcile_call = LongTextField(null=True, db_comment="for an open step, JSON that describes its reconcile call")
+    wait_kind = AsciiField(
+        max_length=6, null=True, choices=WaitKind.choices, db_comment="the wait whose deadline the result is, if any"
+    )
 
     class Meta:
         db_table = "orbit_step"
@@ -351,6 +354,7 @@ class Step(models.Model):
             models.UniqueConstraint(fields=["task", "name"], name="step_name_unique"),
             is_member("step_state_known", "state", StepState.values),
             exactly_when("step_done_at_iff_done", "done_at", condition=Q(state__in=[StepState.DONE, StepState.SIGNAL])),
+            check("step_wait_kind_fits", Q(wait_kind=None) | Q(wait_kind__in=WaitKind.values, state=StepState.DONE)),
         ]
         # Lists a task's steps in order, and gives their count and size without reading the results.
         indexes = [models.Index(fields=["task", "number", "state", "size"], name="step_in_order")]

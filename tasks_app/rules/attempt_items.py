@@ -164,6 +164,7 @@ class StepItem(Item):
     result: str | None = None  # JSON text as sent; only with DONE
     reconcile_after_ms: int | None = None  # only with BEGUN: asks for an inquiry if the step is left open
     reconcile_call: str | None = None  # JSON text as sent, for the worker that answers the inquiry
+    wait_kind: str | None = None  # only with DONE: the result is the deadline of this `WaitKind`
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +174,7 @@ class RecordedStep:
     name: str
     is_open: bool
     result: str | None
+    wait_kind: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -237,7 +237,7 @@ def _log_item(sent: frames.LogItem, fault: OrbitError | None) -> LogItem:
 def _step_item(sent: frames.StepItem, fault: OrbitError | None) -> StepItem:
     item = StepItem(_ref(sent), sent.name, StepEvent(sent.__struct_config__.tag), fault=fault)
     if isinstance(sent, frames.StepDone):
-        item.result = text_of(sent.result)
+        item.result, item.wait_kind = text_of(sent.result), sent.wait
     elif isinstance(sent, frames.StepBegun) and sent.reconcile is not None:
         item.reconcile_after_ms, item.reconcile_call = sent.reconcile.after_ms, text_of(sent.reconcile.call)
     return item

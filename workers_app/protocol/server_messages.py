@@ -211,7 +211,9 @@ def _start_item(result: Result) -> frames.StartResult:
 
 
 def _step(step: RecordedStep) -> frames.OpenStep | frames.DoneStep:
-    return frames.OpenStep(step.name) if step.is_open else frames.DoneStep(step.name, Raw(step.result or "null"))
+    if step.is_open:
+        return frames.OpenStep(step.name)
+    return frames.DoneStep(step.name, Raw(step.result or "null"), step.wait_kind)
 
 
 def resized(*, re: int, capacity: int) -> str:

@@ -9,7 +9,7 @@ from typing import Annotated
 
 from . import limits
 from .declarations import Message, Name, Omittable, between, choice, doc
-from .worker_frames import ITEMS, AnyJson, Capacity, Decimal, Seq, UncheckedId, published
+from .worker_frames import ITEMS, AnyJson, Capacity, Decimal, Seq, UncheckedId, WaitKind, published
 
 
 class RevokeReason(StrEnum):
@@ -181,6 +181,7 @@ class OpenStep(_RecordedStep, tag="OPEN"): ...
 
 class DoneStep(_RecordedStep, tag="DONE"):
     result: Annotated[AnyJson, doc("The result that the worker reported.")]
+    wait: Omittable[WaitKind] = None
 
 
 class ItemResult(_Part, tag_field="status"):

@@ -18,6 +18,7 @@ from .declarations import (
     Name,
     Omittable,
     between,
+    choice,
     count,
     doc,
     form,
@@ -209,6 +210,9 @@ class Reconcile(Message):
     call: Omittable[Annotated[AnyJson, size(limits.RECONCILE_CALL_BYTES_MAX)]] = None
 
 
+WaitKind = Annotated[str, choice(("SLEEP", "SIGNAL")), doc("The kind of wait whose deadline the result is.")]
+
+
 class _StepEvent(HeldItem, tag_field="event"):
     name: Annotated[
         str,
@@ -223,6 +227,7 @@ class StepBegun(_StepEvent, tag="BEGUN"):
 
 class StepDone(_StepEvent, tag="DONE"):
     result: Omittable[Annotated[AnyJson, doc("Any JSON value. A task's steps can total at most 512 KiB.")]] = None
+    wait: Omittable[WaitKind] = None
 
 
 class StepUndone(_StepEvent, tag="UNDONE"): ...

@@ -137,6 +137,7 @@ BROKEN: dict[str, list[Row]] = {
     "task_dismissed_only_when_failed": only_in(("FAILED",), "dismissed_at", AT),
     "task_log_dropped_not_negative": [{"dropped": -1}],
     "step_state_known": [{"state": "LOST", "done_at": None}],
+    "step_wait_kind_fits": [{"wait_kind": "NAP"}, {"wait_kind": "SLEEP", "state": "SIGNAL"}],
     "step_done_at_iff_done": [{"done_at": None}, {"state": "OPEN"}],
     "inquiry_kind_known": [{"kind": "OTHER"}],
     "inquiry_after_not_negative": [{"after_ms": -1}],

@@ -5,7 +5,7 @@ admin site shows these, and replays use them. A *gather* submits children and wa
 
 The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec.py`):
 
-    NAME                      {"until": ...}, a sleep or the timeout of a signal wait; the UTC offset says which
+    NAME                      {"until": ...}, a sleep or the timeout of a signal wait; `wait_kind` says which
     NAME:over                 the signal wait NAME timed out
     signal:NAME               the signal NAME arrived
     NAME                      {"parent": ..., "children": ...}, a gather
@@ -37,10 +37,10 @@ from typing import Final
 
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import Step, Task
-from tasks_app.states import StepState
+from tasks_app.states import StepState, WaitKind
 
-# The offset is a marker: -00:01 for a signal wait, -00:00 for a sleep, and Z for either if an older worker wrote it.
-_DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
+_DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
+_OLD_DEADLINE: Final = re.compile(r'\{"until": ?"[0-9T:.-]{26}(?P<offset>-00:0[01])"\}')
 # A gather's `parent` is a task ID, optionally followed by up to four words that are a fingerprint of the children.
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
 _GENERATED_NAME: Final = re.compile(r"gather \d+(?: of [0-9a-f]{16})?(?: in step [0-9a-f]+)?")  # of an unnamed gather
@@ -52,7 +52,6 @@ _EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
 _FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
 _SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
 _ID_DIGITS: Final = 32  # the length of a task ID in hexadecimal
-_SIGNAL_WAIT_OFFSET: Final = "-00:01"
 
 
 class Kind(Enum):
@@ -77,6 +76,14 @@ class Entry:
     matched_loosely: bool = False  # a later attempt passed other UUIDs or timestamps to this gather
     error: str = ""  # the class and message of an exception
     signals: tuple[str, ...] = ()  # the one that was received, or else all that the wait is for
+
+
+def wait_kind_of_old_worker(result: str | None) -> str | None:
+    """Return the kind of wait that an SDK before 2.0 has put into a deadline's UTC offset, if the result is one."""
+    deadline = _OLD_DEADLINE.fullmatch(result or "")
+    if deadline is None:
+        return None
+    return WaitKind.SIGNAL.value if deadline["offset"] == "-00:01" else WaitKind.SLEEP.value
 
 
 def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
@@ -182,15 +189,14 @@ def _sleep_or_signal_wait(
     step: Step, until_text: str, records: Mapping[str, Step], awaited_signals: Collection[str]
 ) -> Entry | None:
     """Return the entry of a record that has only a deadline, or None if the deadline is not in the SDK's format."""
-    deadline = _DEADLINE.fullmatch(until_text)
-    if deadline is None:
+    if _DEADLINE.fullmatch(until_text) is None:
         return None
     # A timeout is final: this wait ignores a signal that arrives after it.
     last = records.get(f"{step.name}:over") or records.get(SIGNAL_PREFIX + step.name)
-    # Older workers write the offset Z for both kinds of wait.
-    is_old_signal_wait = deadline["offset"] == "Z" and (last is not None or step.name in awaited_signals)
+    # The records of release 1.0.0 have no kind.
+    is_old_signal_wait = step.wait_kind is None and (last is not None or step.name in awaited_signals)
     until = datetime.fromisoformat(until_text).astimezone(UTC)
-    if deadline["offset"] == _SIGNAL_WAIT_OFFSET or is_old_signal_wait:
+    if step.wait_kind == WaitKind.SIGNAL or is_old_signal_wait:
         return Entry(Kind.SIGNAL, step.name, step, last, until, signals=(step.name,))
     return Entry(Kind.SLEEP, step.name, step, until=until)
 

@@ -28,7 +28,7 @@ from tasks_app.domain.tasks.ledger import restored
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.records import inquiry_rows
 from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow, require_own
-from tasks_app.domain.tasks.workflows.step_records import Kind, conceal, decode
+from tasks_app.domain.tasks.workflows.step_records import Kind, conceal, decode, wait_kind_of_old_worker
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
@@ -133,6 +133,7 @@ class _Step:
     # For a step with a reconcile function: how long its effects may take to arrive, and what to ask the worker.
     reconcile_after_ms: int | None = None
     reconcile_call: str | None = None
+    wait_kind: str | None = None
 
 
 _COLUMNS = tuple(_Step.__annotations__)
@@ -167,6 +168,7 @@ class TaskSteps:
             raise StepRefused(CONFLICT, "another step is open: report its outcome first")
         step = self.put(item.name, after, result)
         step.reconcile_after_ms, step.reconcile_call = item.reconcile_after_ms, item.reconcile_call
+        step.wait_kind = item.wait_kind or wait_kind_of_old_worker(result)
         return Answer.RECORDED
 
     def may_repeat_lost_step(self, item: StepItem) -> bool:
@@ -206,6 +208,7 @@ class TaskSteps:
         step.state = state.value
         step.size = size
         step.result = result
+        step.wait_kind = None
         step.attempt = self.row.attempts
         step.done_at = now_us if state in FINISHED else None
         self.changed.add(name)
@@ -416,11 +419,10 @@ def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
 def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:
     """Returns the steps that a starting attempt receives, in order, by task."""
     found: dict[str, tuple[RecordedStep, ...]] = {}
-    for task_id, name, state, result in tx.rows(
-        f"SELECT task_id, name, state, result {_of_tasks(tx, task_ids)} AND state <> 'UNDONE' ORDER BY task_id, number",
-        sorted(task_ids),
-    ):
-        found[task_id] = (*found.get(task_id, ()), RecordedStep(name, state == StepState.OPEN, result))
+    columns = "task_id, name, state, result, wait_kind"
+    sql = f"SELECT {columns} {_of_tasks(tx, task_ids)} AND state <> 'UNDONE' ORDER BY task_id, number"
+    for task_id, name, state, result, wait_kind in tx.rows(sql, sorted(task_ids)):
+        found[task_id] = (*found.get(task_id, ()), RecordedStep(name, state == StepState.OPEN, result, wait_kind))
     return found
 
 

@@ -2,9 +2,12 @@
 
 import json
 from dataclasses import replace
+from importlib import import_module
 from typing import Any
 
 import pytest
+from django.apps import apps
+from django.db import connection
 
 from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.controls import replays
@@ -13,6 +16,7 @@ from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tasks.workflows.inheritance import Edits, Records
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB
+from tasks_app.models import Step
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import NEVER, RetryPolicy
@@ -274,3 +278,24 @@ def test_steps_leave_the_revision_alone_and_have_an_event_each(running: Offer):
         f.step(running, "charge", event)
     assert f.events_of(running) == ["ACCEPTED", "STARTED", "STEP_BEGUN", "STEP_UNDONE", "STEP_BEGUN", "STEP_DONE"]
     assert f.row(running).revision == 2
+
+
+OLD_RECORDS = {
+    '{"until":"2030-01-01T00:00:00.000000-00:00"}': "SLEEP",
+    '{"until":"2029-12-31T23:59:00.000000-00:01"}': "SIGNAL",
+    '{"until":"2030-01-01T00:00:00.000000Z"}': None,
+    '{"since":"2029-12-31T23:59:00.000000-00:01"}': None,
+}
+
+
+def test_the_offset_of_an_older_sdk_becomes_the_kind_of_wait_on_arrival_and_in_the_migration(tenant, monkeypatch):
+    offer = f.running(tenant)
+    for number, result in enumerate(OLD_RECORDS):
+        f.step(offer, f"wait {number}", result=result)
+    assert dict(Step.objects.values_list("result", "wait_kind")) == OLD_RECORDS
+
+    Step.objects.update(wait_kind=None)
+    migration = import_module("tasks_app.migrations.0067_fill_wait_kinds")
+    monkeypatch.setattr(migration, "BATCH_ROWS", 3)
+    migration.fill(apps, connection.schema_editor())
+    assert dict(Step.objects.values_list("result", "wait_kind")) == OLD_RECORDS

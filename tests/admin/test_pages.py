@@ -381,6 +381,7 @@ def test_the_runbook_names_only_metrics_and_settings_that_exist():
     sources = "".join(
         (root / app / "telemetry.py").read_text() for app in ("tasks_app/observability", "workers_app", "lifecycle_app")
     )
+    sources += (root / "tasks_app/observability/task_metrics.py").read_text()
     named = set(re.findall(r"`(orbit_\w+_(?:total|seconds|saturation)|ORBIT_\w+)`", runbook))
     assert len(named) > 6
     assert {name for name in named if name not in sources} <= {one.name for one in VARIABLES} | FOREIGN_NAMES

@@ -20,10 +20,6 @@ REFUSAL_SECONDS = 1.0  # delay before a capacity error, because clients would re
 # -- Tasks
 PROGRESS_EVENTS_PER_LEASE = 6  # the most events that one attempt's progress writes in the duration of a lease
 HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
-# The times of the placeholder that a relay submits for a task that was canceled in the outbox. It expires one
-# millisecond after it becomes due, so that no worker can start it.
-PLACEHOLDER_DELAY_MS = MS_PER_DAY
-PLACEHOLDER_EXPIRES_IN_MS = PLACEHOLDER_DELAY_MS + 1
 AGED_STEP_SECONDS = 30  # ordering advantage of one priority level
 
 RETRY_JITTER_RATIO = backoff.JITTER_RATIO

@@ -6,12 +6,10 @@ from orbit_project.serving.idle_poll import idle_loops
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk, bulk_runner
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import BulkVerb
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
-from tests.admin.world import BOSS, World, detail, send, text, url
-from tests.support.admin.bulk import confirm, drawn, finished, kept
-from tests.support.placeholders import PLACEHOLDER
+from tests.admin.world import World, detail, send, text, url
+from tests.support.admin.bulk import drawn, finished, kept
 from tests.tasks_app import factories as f
 
 RETRIES = "/admin/tasks_app/task/bulk/run-now/"
@@ -70,7 +68,6 @@ def test_delayed_tasks_need_their_own_choice(world: World, operator, monkeypatch
     retrying = world.started(retry=RetryPolicy(RetryMode.SAFE, 5, HOUR_MS, HOUR_MS, 1))
     f.finish(retrying, f.Report.FAILED, retryable=True)
     delayed = [f.submit(world.tenant, delay_ms=hours * HOUR_MS) for hours in (24, 168)]
-    f.submit(world.tenant, **PLACEHOLDER)
     f.submit(world.tenant, delay_ms=HOUR_MS, priority=5)
     query = "?urgency=0"
 
@@ -87,15 +84,3 @@ def test_delayed_tasks_need_their_own_choice(world: World, operator, monkeypatch
 
 def test_a_form_for_retries_cannot_confirm_delayed_tasks(world: World, operator):
     assert operator.post(EVERYTHING, drawn(operator, RETRIES)).status_code == 403
-
-
-def test_a_placeholder_has_no_button_and_a_stored_operation_skips_it(world: World, operator):
-    task = world.ready(**PLACEHOLDER)
-    assert "Run now" not in text(operator.get(detail(task)))
-    assert "Run all now" not in text(operator.get(url("task_changelist")))
-
-    bulk_id = confirm(BulkVerb.RUN_NOW, task)
-    bulk.run(BOSS, bulk_id, is_over=lambda: False)
-    page = text(operator.get(url("bulk_operation", bulk_id)))
-
-    assert "was canceled" in page and f.sweep() == 0

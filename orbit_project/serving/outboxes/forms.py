@@ -19,7 +19,6 @@ from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Accepted, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
-from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.rules.priority_levels import DJANGO_PRIORITIES, possible_levels
 from tasks_app.wire.strict_json import parse_document
 
@@ -31,7 +30,7 @@ def same_call(principal: Principal, queue_ids: dict[str, str], key: str, request
 
     A deploy can change a task's options, so a task that differs only in them counts as the same call.
     """
-    for form in (*(equivalent_forms(request) or [request]), placeholder_of(request)):
+    for form in equivalent_forms(request) or [request]:
         try:
             submission = submission_of(principal, queue_ids, key, form)
         except InvalidArgument:  # a priority that this namespace does not have
@@ -67,13 +66,6 @@ def equivalent_forms(request: str) -> list[str]:
         for shape in (without_id, payload)
         for level in possible_levels(priority)
     ]
-
-
-def placeholder_of(request: str) -> str:
-    """Return the request for the same task, but with a delay, and a deadline so soon after it that it cannot start."""
-    nodes = parse_document(request).members()
-    members = {name: node.raw for name, node in nodes.items() if name not in ("available_at", "debounce")}
-    return _object(members | {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_EXPIRES_IN_MS)})
 
 
 def _object(members: Mapping[str, str]) -> str:

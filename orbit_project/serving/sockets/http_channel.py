@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from orbit_project.serving.sockets.daphne_server import OrbitServer
     from tasks_app.observability.telemetry import TokenOwner
 
-BATCH_PATH = b"/v1/tasks:batch"
+BATCH_PATHS = (b"/v1/tasks:batch", b"/v1/outbox:deliver")
 NO_BODY_STATUSES = frozenset({204, 304})
 # NUL, and the bytes at which Autobahn or a proxy may start a new header. Older versions of Twisted accept all of them.
 CONTROL_BYTES = re.compile(rb"[\x00\n\x0b\x0c\r\x1c-\x1e\x85]")
@@ -50,7 +50,7 @@ CONTROL_BYTES = re.compile(rb"[\x00\n\x0b\x0c\r\x1c-\x1e\x85]")
 def _body_bytes_max(path: bytes) -> int:
     if path.startswith(b"/admin/"):
         return limits.FORM_BODY_BYTES_MAX
-    return limits.BATCH_BODY_BYTES_MAX if path == BATCH_PATH else limits.BODY_BYTES_MAX
+    return limits.BATCH_BODY_BYTES_MAX if path in BATCH_PATHS else limits.BODY_BYTES_MAX
 
 
 class OrbitRequest(http.Request):

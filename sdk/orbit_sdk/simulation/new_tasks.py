@@ -12,7 +12,7 @@ from typing import Any
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.shared.outbox.rows import remaining_wait_ms
 from orbit_sdk.shared.tags import tags_of_child
-from orbit_sdk.simulation.rows import QueueRow, TaskRow, is_placeholder_submission
+from orbit_sdk.simulation.rows import QueueRow, TaskRow
 from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, invalid
 from orbit_sdk.states import TaskState
 
@@ -107,9 +107,8 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
     """Return the document that replays a task. It keeps any attempts that an operator's RETRY has added."""
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags", "undo"}
-    # The replay gets no deadline if an operator's RETRY has removed the original's. Nor does it inherit a placeholder's
-    # deadline, which the relay has set and not the caller.
-    if source.deadline_at is None or is_placeholder_submission(source.document):
+    # The replay gets no deadline if an operator's RETRY has removed the original's.
+    if source.deadline_at is None:
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
     if source.retry["mode"] != "NEVER":
@@ -128,6 +127,6 @@ def debounce_group_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
 
 def unique_scope_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
     """Return what no two unfinished tasks may share: queue, handler and unique key. None without a unique key."""
-    if "unique_key" not in document or is_placeholder_submission(document):
+    if "unique_key" not in document:
         return None
     return document["queue_id"], document["handler"], document["unique_key"]

@@ -10,7 +10,6 @@ from typing import Any
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
 from orbit_sdk.states import TaskState
 
@@ -122,10 +121,6 @@ class TaskRow:
         return self.state is TaskState.SCHEDULED and self.due_at_turn is not None
 
     @property
-    def is_placeholder(self) -> bool:
-        return is_placeholder_submission(self.document)
-
-    @property
     def is_snoozed(self) -> bool:
         return self.state is TaskState.SCHEDULED and bool(self.history) and "snoozed_until" in self.history[-1]
 
@@ -137,10 +132,3 @@ class TaskRow:
         if self.cancel_requested:
             return TaskState.CANCELED
         return TaskState.EXPIRED if self.is_past_deadline(now) else None
-
-
-def is_placeholder_submission(document: dict[str, Any]) -> bool:
-    """Whether it is a *placeholder*, which a relay submits only to take the idempotency key of a canceled call."""
-    # A placeholder has no flag. It is recognized by a reserved pair of delay and expiry.
-    times = (int(document.get("delay_ms") or 0), int(document.get("expires_in_ms") or 0))
-    return times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)

@@ -15,8 +15,6 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
     if task.state not in (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED):
         message = f"only a delayed or retrying task can be run now; this one is {task.state}"
         raise Refused("FAILED_PRECONDITION", message)
-    if task.is_placeholder:
-        raise Refused("FAILED_PRECONDITION", "the task was canceled before it left the outbox, and will not run")
     if task.is_behind_head:
         raise Refused("FAILED_PRECONDITION", "the task waits for an earlier task of its sequence")
     store.check_revision(task, revision)
@@ -46,7 +44,7 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
 def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) -> bool:
     """Whether the bulk request `document` applies to a scheduled task."""
     was_waiting = task.updated_at <= as_of < task.available_at
-    if not was_waiting or task.is_placeholder or task.is_behind_head:
+    if not was_waiting or task.is_behind_head:
         return False
     if task.attempts and not _is_retrying(task):
         return False

@@ -253,7 +253,7 @@ class Store:
         """Store a new task. It is SCHEDULED if it must wait for its unique key or its sequence."""
         if shared_keys.follows_stopping_task(self.tasks.values(), task):
             task.state = TaskState.SCHEDULED
-        if task.sequence_key is not None and not task.is_placeholder:
+        if task.sequence_key is not None:
             task.place = place or len(self.tasks) + 1  # A new task goes last. 0 means "no place".
             if not place and task.sequence_key in heads(self.tasks):
                 task.state = TaskState.SCHEDULED
@@ -477,9 +477,7 @@ class Store:
         for queue in self.queues.values():
             queue.drop_ended_holds(now)
         for task in self.tasks.values():
-            if task.state is TaskState.SCHEDULED and task.available_at <= now and task.is_placeholder:
-                self.move(task, TaskState.CANCELED)  # A placeholder must never start.
-            elif task.state in _NOT_STARTED and task.is_past_deadline(now):
+            if task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
         wake_heads(self.tasks, now)  # The new head of each sequence gets its own start time back.
         for task in self.tasks.values():

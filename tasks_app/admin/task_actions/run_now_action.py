@@ -7,7 +7,6 @@ from tasks_app.admin.task_actions.task_forms import guarded, seen_state
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks.controls.run_now import run_now
 from tasks_app.domain.tasks.ordering.sequences import is_behind
-from tasks_app.domain.tasks.records.placeholders import is_placeholder
 from tasks_app.models import Task
 from tasks_app.states import Lane, TaskState
 
@@ -16,7 +15,7 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RUN_NOW)
 
 def _is_delayed_or_retrying(task: Task) -> bool:
     # A task that is "behind" waits for an earlier task of its sequence. Every retry waits in the lane BACK_OFF.
-    is_delayed = not task.attempts and not is_placeholder(task) and not is_behind(task)
+    is_delayed = not task.attempts and not is_behind(task)
     return task.state == TaskState.SCHEDULED and (task.lane == Lane.BACK_OFF or is_delayed)
 
 

@@ -32,7 +32,6 @@ from tasks_app.databases.index_hints import PRIMARY, with_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.controls.replays import WAS_UNDONE
 from tasks_app.domain.tasks.ordering.sequences import is_behind
-from tasks_app.domain.tasks.records.placeholders import is_placeholder
 from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
 from tasks_app.models import Task, Wait
 from tasks_app.shared import celery_calls
@@ -313,7 +312,7 @@ def _is_exempt(task: Any, action: str) -> bool:
     """Returns whether a bulk action would skip the task, although it applies to the task's state."""
     if action == "run-now":
         # A task that is "behind" waits for an earlier task of its sequence.
-        return bool(task.is_suspended) or is_placeholder(task) or is_behind(task)
+        return bool(task.is_suspended) or is_behind(task)
     if action == "replay" and task.is_undone:
         return True
     # A task is replayed or dismissed once. A superseded one was replaced by a later call.

@@ -24,7 +24,6 @@ from tasks_app.domain.tasks.attempts.finishing import expire_lease
 from tasks_app.domain.tasks.ledger.restored import make_unknown
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, is_behind
-from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.workflows.steps import open_step_as_details
 from tasks_app.domain.upkeep.checks import walk
@@ -34,7 +33,7 @@ from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepS
 
 BATCH_TASKS: Final = 100
 # Selects the tasks in a range of IDs that lack the recovery's token, and have neither succeeded nor been replayed. A
-# SCHEDULED task is selected only if it is no placeholder, and may have started for one of these reasons:
+# SCHEDULED task is selected only if it may have started for one of these reasons:
 # - It became due in the lost period.
 # - It was waiting for a signal or for a child, which may have woken it.
 # - It was waiting behind other tasks of its sequence, which may have ended.
@@ -46,7 +45,6 @@ _AFFECTED: Final = (
     " AND t.state <> 'SUCCEEDED' AND t.replayed_as IS NULL"
     " AND (t.state <> 'SCHEDULED' OR t.available_at <= %s OR w.signals <> '[]' OR w.child_id IS NOT NULL"
     f" OR ({IS_BEHIND_SQL} AND COALESCE(p.due_at, 0) <= %s))"
-    f" AND (t.state <> 'SCHEDULED' OR NOT {IS_PLACEHOLDER_SQL})"
 )
 
 

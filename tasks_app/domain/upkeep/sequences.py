@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL
-from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL
 from tasks_app.domain.upkeep.checks import Finding, walk
 
 # These imported conditions are about the task `t`:
@@ -28,10 +27,9 @@ def check() -> Iterator[Finding]:
 
 
 def _check_tasks() -> Iterator[Finding]:
-    # A placeholder never starts, so it needs no place.
     # `walk` runs the query for one range of IDs at a time, and fills the two `%s` with the bounds of the range.
     tasks = walk(
-        f"SELECT t.task_id, t.state, {KEEPS_PLACE_SQL} AND NOT {IS_PLACEHOLDER_SQL}, s.head_id,"
+        f"SELECT t.task_id, t.state, {KEEPS_PLACE_SQL}, s.head_id,"
         f" {IS_BEHIND_SQL} OR t.state = 'FAILED', s.recheck_at FROM orbit_task t"
         " LEFT JOIN orbit_sequence_place p ON p.task_id = t.task_id"
         " LEFT JOIN orbit_sequence s ON s.sequence_id = p.sequence_id"

@@ -7,7 +7,6 @@ import pytest
 from orbit_sdk import OrbitClient, TaskState, errors
 from orbit_sdk.cli.root import run
 from tests.sdk.fake_api import a_task
-from tests.support.placeholders import PLACEHOLDER
 from tests.support.waiting import eventually
 
 
@@ -45,12 +44,3 @@ def test_the_commands(node, orbit: OrbitClient, queue: str, monkeypatch, capsys)
     assert capsys.readouterr().out == f"2 tasks would be made due\n{first} is due now\n1 task matched: 1 made due\n"
     assert run([word for word in (*command, "--yes") if word != "--delayed"]) == 0
     assert "--delayed" in capsys.readouterr().err
-
-
-def test_the_placeholder_of_a_canceled_task_is_left_out(either_orbit: OrbitClient) -> None:
-    client, queue = either_orbit, either_orbit.create_queue(f"sdk-{secrets.token_hex(6)}").name
-    task_id = client.submit_task(secrets.token_hex(8), a_task(queue, **PLACEHOLDER)).task_id
-
-    assert client.run_tasks_now(queue=queue, delayed=True).matched == 0
-    with pytest.raises(errors.FailedPrecondition, match="was canceled"):
-        client.run_task_now(task_id, "1")

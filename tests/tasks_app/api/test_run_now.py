@@ -6,7 +6,6 @@ from tasks_app.domain.tasks.controls import run_now
 from tasks_app.models import AuditEntry
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode, TaskState
-from tests.support.placeholders import BACKDATE_SQL, PLACEHOLDER
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 
@@ -96,24 +95,3 @@ def test_a_task_that_fails_again_is_not_run_twice(tenant, caller, monkeypatch):
     assert caller.post(PATH, {"as_of": page["as_of"]}).data["made_due"] == 0
     assert caller.post(PATH, {"cursor": page["next_cursor"]}).data["next_cursor"] is None
     assert are_due(first, second) == [False, True]
-
-
-def test_no_request_opens_the_placeholder_of_a_canceled_task(tenant, caller):
-    older = f.submit(tenant, **PLACEHOLDER)
-    f.execute("UPDATE orbit_task SET expires_in_ms = NULL")  # Early releases did not store it.
-    placeholders = older, f.submit(tenant, **PLACEHOLDER)
-    similar = [f.submit(tenant, **{name: value}) for name, value in PLACEHOLDER.items()]
-
-    assert caller.post(PATH, {"delayed": True}).data["matched"] == 1
-    for task in placeholders:
-        assert "was canceled" in run(caller, task).expect(409, "FAILED_PRECONDITION").error["message"]
-        f.signal(tenant, task, "approved")
-
-    assert are_due(*placeholders, *similar) == [False, False, True, True]
-
-
-def test_a_placeholder_whose_cancel_never_arrives_is_not_among_the_expired_tasks(tenant):
-    task = f.submit(tenant, **PLACEHOLDER)
-    f.execute(BACKDATE_SQL, [25 * HOUR_MS * 1000] * 3)
-    f.sweep()
-    assert f.state(task) is TaskState.CANCELED

@@ -39,7 +39,6 @@ from tasks_app.states import UNFINISHED, Finding
 from tasks_app.states import TaskState as S
 from tests.support.domain import plans
 from tests.support.domain.consistency import assert_sound
-from tests.support.placeholders import BACKDATE_SQL, PLACEHOLDER
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, SECOND
@@ -497,16 +496,6 @@ def test_the_deadline_of_an_entry_from_before_1_6_counts_from_its_first_acceptan
 
     hours_left = {json.loads(row.payload): round((row.deadline_at - f.now()) / HOUR) for row in f.rows_of("orbit_task")}
     assert hours_left == {"sent": 1, "pending": 2}
-
-
-def test_the_placeholder_of_a_canceled_task_is_not_offered_for_a_retry(tenant):
-    task = f.submit(tenant, **PLACEHOLDER)
-    f.execute(BACKDATE_SQL, [25 * HOUR] * 3)
-
-    recover_and_resume()
-    f.sweep()
-
-    assert f.state(task) is S.CANCELED
 
 
 def test_an_ended_task_has_a_token_if_what_follows_it_may_have_run(tenant):

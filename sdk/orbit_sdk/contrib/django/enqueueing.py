@@ -113,8 +113,7 @@ class _Calls:
     def _definition(self) -> Definition:
         if all(call.is_new for call in self._outgoing):  # None of them can conflict.
             return Definition()
-        definition = submissions.definition_of(self._task, self._options)
-        return definition if self._uses_outbox else submissions.with_placeholder(definition)
+        return submissions.definition_of(self._task, self._options)
 
     def _note_written(self, written: "Written") -> None:
         from orbit_sdk.contrib.django.outbox.tags import tags_in

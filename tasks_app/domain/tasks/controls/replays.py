@@ -41,8 +41,6 @@ from tasks_app.domain.tasks.workflows.inheritance import (
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import (
-    PLACEHOLDER_DELAY_MS,
-    PLACEHOLDER_EXPIRES_IN_MS,
     RETRY_ATTEMPTS_MAX,
 )
 from tasks_app.models import Child, Operation, Task, Wait
@@ -196,17 +194,10 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
 
 
 def _expires_in_ms(task: Task) -> int | None:
-    """Returns the period from a task's call to its deadline, or None if its caller set no deadline.
-
-    A placeholder has a deadline, but not one that the caller chose. It is recognized by its fixed delay and expiry.
-    """
+    """Returns the period from a task's call to its deadline, or None if its caller set no deadline."""
     if task.deadline_at is None:
         return None
-    millisecond = timedelta(milliseconds=1)
-    delay_ms = (task.available_at - task.created_at) // millisecond
-    expires_in_ms = task.expires_in_ms or (task.deadline_at - task.created_at) // millisecond
-    is_placeholder = (delay_ms, expires_in_ms) == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
-    return None if is_placeholder else expires_in_ms
+    return task.expires_in_ms or (task.deadline_at - task.created_at) // timedelta(milliseconds=1)
 
 
 def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:

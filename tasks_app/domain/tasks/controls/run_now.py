@@ -19,7 +19,6 @@ from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.queries import task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.records import rows
-from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER, IS_PLACEHOLDER_SQL, is_placeholder
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, NotFound, OrbitError, PermissionDenied, RevisionConflict
@@ -31,9 +30,8 @@ AUDIT_ACTION: Final = "task.run_now"
 PAGE_TASKS_MAX: Final = 200
 IS_DELAYED: Final = Q(attempts=0)  # among SCHEDULED tasks: it waits for its first attempt
 # Matches the SCHEDULED tasks that are delayed or wait for a retry. `select_page` has the same conditions in SQL.
-CAN_RUN_EARLY: Final = (Q(lane=Lane.BACK_OFF) | IS_DELAYED) & ~IS_PLACEHOLDER & ~sequences.IS_BEHIND
+CAN_RUN_EARLY: Final = (Q(lane=Lane.BACK_OFF) | IS_DELAYED) & ~sequences.IS_BEHIND
 _WORKFLOW_WAIT: Final = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
-_CANCELED: Final = "the task was canceled before it left the outbox, and will not run"
 _ALREADY_DUE: Final = "the task is already due, but is held back, for example by a rate limit"
 
 
@@ -80,8 +78,6 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
     if row.state not in NOT_STARTED:
         message = f"only a delayed or retrying task can be run now; this one is {row.state.value}"
         raise rows.wrong_state(row, "cannot be run now", message)
-    if is_placeholder(row):
-        raise rows.wrong_state(row, "cannot be run now", _CANCELED)
     if sequences.is_behind(row):  # An earlier task of its sequence must end first.
         raise rows.wrong_state(row, "cannot be run now", sequences.BEHIND_MESSAGE)
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
@@ -130,7 +126,7 @@ def select_page(
     conditions: list[Query] = [
         (has_wanted_wait, [Lane.BACK_OFF.value]),
         ("t.available_at > %s", [as_of]),
-        (f"NOT {IS_PLACEHOLDER_SQL} AND NOT {sequences.IS_BEHIND_SQL}", []),
+        (f"NOT {sequences.IS_BEHIND_SQL}", []),
     ]
     if criteria.error_code is not None:
         conditions.append(("t.error_code = %s", [criteria.error_code]))

@@ -24,7 +24,7 @@ from tasks_app.domain.tasks.ordering import stopping
 from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.records import idempotency_locks
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
-from tasks_app.domain.tasks.submission import duplicates, inherited_children, sequence_places
+from tasks_app.domain.tasks.submission import duplicates, inherited_children, old_placeholders, sequence_places
 from tasks_app.domain.tasks.submission.debounce_groups import DebounceGroups, lock_debounce_groups
 from tasks_app.domain.tasks.submission.sequence_room import SequenceRoom
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
@@ -96,7 +96,7 @@ def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> li
     return [
         # `held_back` is the error for an item of a batch that must not pass a refused item of its sequence.
         Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.held_back)
-        for submission in submissions
+        for submission in map(old_placeholders.converted, submissions)
     ]
 
 

@@ -15,6 +15,7 @@ from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.records import idempotency_locks
+from tasks_app.domain.tasks.submission.old_placeholders import placeholder_of
 from tasks_app.domain.tasks.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.instants import format_rfc3339
@@ -57,6 +58,7 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
     - The request has no priority. Its digest then depends on the namespace's priority policy, which has changed.
     - A parent has chosen another priority for its child, because that policy has changed.
     - A workflow repeats a call, whose key alone says which call it is.
+    - The call was canceled unsent, and a relay before 2.0 has submitted a placeholder for it.
     """
     request = submission.request
     digest = submission.digest
@@ -79,6 +81,8 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
         forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
         if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
             return recorded
+    if digest != recorded and submission_request.digest(placeholder_of(request), principal.policy) == recorded:
+        return recorded
     return digest
 
 

@@ -11,7 +11,6 @@ from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.ordering.sequences import Place, SequenceRow
-from tasks_app.domain.tasks.records.placeholders import is_placeholder_request
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.submission.values import NewTask, Submission
 from tasks_app.errors import Exhausted, InvalidArgument, OrbitError
@@ -52,13 +51,13 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
 
 
 def _may_run(new: NewTask) -> bool:
-    """Whether the task needs a place. A placeholder does not, nor does a task that ends on arrival.
+    """Whether the task needs a place. One that ends on arrival does not.
 
     A task that arrives canceled or expired normally ends at once. If it arrives with a fencing token, however, it may
     have run before a restore. It then becomes UNKNOWN, and needs a place because an operator may retry it.
     """
     ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.fencing_token
-    return not ends_at_once and not is_placeholder_request(new.submission.request)
+    return not ends_at_once
 
 
 def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) -> dict[str, SequenceRow]:

@@ -23,7 +23,6 @@ from tasks_app.domain.tasks.ordering import borrowed_keys, late_attempts, sequen
 from tasks_app.domain.tasks.ordering.borrowed_keys import loan_id
 from tasks_app.domain.tasks.ordering.stopping import with_key_of_stopping_task
 from tasks_app.domain.tasks.records import rows
-from tasks_app.domain.tasks.records.placeholders import is_placeholder_request
 from tasks_app.domain.tasks.records.references import reference_of
 from tasks_app.domain.tasks.submission import duplicates
 from tasks_app.domain.tasks.submission.values import IfHeld, Receipt, Submission
@@ -241,7 +240,6 @@ def _read_tasks(tx: Tx, task_ids: Collection[str], borrower_ids: Collection[str 
 
 def _key_id(request: SubmitRequest) -> str | None:
     """Returns the id of the row for the request's unique key, or None if the request takes no key."""
-    # A placeholder is about to be canceled. If it joined a task, that cancel would end a task that other calls need.
-    if request.unique_key is None or is_placeholder_request(request):
+    if request.unique_key is None:
         return None
     return borrowed_keys.key_id(request.queue_id, request.handler, request.unique_key)

@@ -15,7 +15,6 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering import stopping
 from tasks_app.domain.tasks.records import wake_index
 from tasks_app.domain.tasks.records.inquiry_rows import Declarations
-from tasks_app.domain.tasks.records.placeholders import is_placeholder
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
 from tasks_app.domain.tasks.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
@@ -94,11 +93,7 @@ def _apply_due_transition(
     same unique key is still running.
     """
     now = ledger.tx.now_us
-    if row.state is TaskState.SCHEDULED and row.available_at <= now and is_placeholder(row):
-        # A placeholder must never run, and the relay's cancel has not arrived. It is canceled instead of being left to
-        # expire, because an operator's replay of expired tasks would run it.
-        ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED)
-    elif row.state in NOT_STARTED and row.is_past_deadline(now):
+    if row.state in NOT_STARTED and row.is_past_deadline(now):
         # `notify_holder` tells the worker that has reserved or is running the task, if there is one.
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)

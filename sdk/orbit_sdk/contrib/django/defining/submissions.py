@@ -29,7 +29,6 @@ from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, read_payload
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
-from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Scope
@@ -155,18 +154,6 @@ def _definition_of_entry(submission: SubmitTask) -> Definition:
     return Definition(options_of(declared).aliases or (), other_forms=other_forms)
 
 
-def placeholder_of(task: SubmitTask) -> SubmitTask:
-    """Return what a relay submits for a call that was canceled unsent. It is due in a day, and expires 1 ms later."""
-    return replace(
-        task, available_at=None, debounce=None, delay_ms=PLACEHOLDER_DELAY_MS, expires_in_ms=PLACEHOLDER_EXPIRES_IN_MS
-    )
-
-
-def with_placeholder(definition: Definition) -> Definition:
-    """Add the form in which Orbit has a call that was canceled in the outbox."""
-    return definition._replace(other_forms=lambda key, task: [*definition.other_forms(key, task), placeholder_of(task)])
-
-
 def find_same_call(client: OrbitClient, key: str, task: SubmitTask) -> Accepted | None:
     """Like `find_earlier_call`, for a relay, which has only the entry."""
-    return find_earlier_call(client, key, task, with_placeholder(_definition_of_entry(task)), deadline=0.0)
+    return find_earlier_call(client, key, task, _definition_of_entry(task), deadline=0.0)

@@ -1,11 +1,9 @@
-"""Replays a task that was canceled before it left the outbox, so that Orbit has only its placeholder."""
+"""Replays a task that was canceled before it left the outbox, so that Orbit has only its tombstone."""
 
 import pytest
 from django.db import transaction
 
 from orbit_sdk.testing import InMemoryOrbit
-from tests.sdk.fake_api import a_task
-from tests.support.placeholders import PLACEHOLDER
 from tests.support.sdk.backend import fresh_tasks
 from tests.support.sdk.backend import orbit as orbit
 
@@ -19,16 +17,10 @@ def test_the_replay_does_not_expire_after_a_day(orbit: InMemoryOrbit):
         result = add.enqueue(1, 2)
         result.cancel()
     orbit.run_pending()
-    (placeholder,) = orbit.list_tasks()
+    (tombstone,) = orbit.list_tasks()
 
-    replay = orbit.replay_task("again", placeholder.task_id)
+    replay = orbit.replay_task("again", tombstone.task_id)
     orbit.advance(2 * DAY_SECONDS)
     orbit.run_pending()
 
     assert add.get_result(replay.task_id).return_value == 3
-
-
-def test_a_placeholder_without_its_cancel_ends_as_canceled(orbit: InMemoryOrbit):
-    task_id = orbit.submit_task("key", a_task(orbit.create_queue("mail").name, **PLACEHOLDER)).task_id
-    orbit.advance(DAY_SECONDS)
-    assert orbit.get_task(task_id).state == "CANCELED"

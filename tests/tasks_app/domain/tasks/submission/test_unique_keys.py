@@ -19,13 +19,13 @@ from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
 from tasks_app.domain.tasks.sweeps.sweeps import sweep_due
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.errors import AlreadyExists, IdempotencyConflict, PermissionDenied, QueueFull
-from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import PlanFiring, Task
 from tasks_app.states import UNFINISHED, InquiryKind, TaskState
 from tests.support.database_proxy import DatabaseProxy, Loss, When
 from tests.support.domain import plans
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.submissions import SERVER, kind, kinds
+from tests.support.placeholders import PLACEHOLDER
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.conftest import Points
@@ -136,7 +136,7 @@ def test_joining_needs_no_room_and_a_refused_submit_holds_nothing(tenant: Tenant
 
 def test_a_call_that_was_canceled_in_an_outbox_neither_joins_nor_takes_the_key(tenant: Tenant):
     holder = unique(tenant)
-    placeholder = unique(tenant, delay_ms=PLACEHOLDER_DELAY_MS, expires_in_ms=PLACEHOLDER_EXPIRES_IN_MS)
+    placeholder = unique(tenant, **PLACEHOLDER)
     f.cancel(tenant, placeholder)
     standing_cancels.store([tenant.namespace_id], standing_cancels.Order(2, standing_cancels.Criteria(), SYSTEM, None))
     covered = submission.accept(tenant.principal, replace(f.submission_of(tenant, unique_key="k"), enqueued_at=1))

@@ -1,4 +1,4 @@
-"""`on_settled` of App tasks, and a direct handle's signal and progress, without Django."""
+"""`on_settled` and `on_failure` of App tasks, and a direct handle's signal and progress, without Django."""
 
 import threading
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from orbit_sdk import AlreadyExists, App, ConfigError, Context, Unknown
-from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.app.follow_ups import AppFollowUps
 from orbit_sdk.tasks.endings import CHECK_SECONDS
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 
@@ -46,7 +46,7 @@ def test_several_workers_submit_the_follower_once(orbit: InMemoryOrbit) -> None:
     charge_and_settle(orbit, app, "0.10")
 
     with mock.patch("orbit_sdk.tasks.endings.confirm"):  # Both workers get the ending.
-        assert [SettledAppTasks(app).watcher(orbit).run_once() for _ in range(2)] == [1, 1]
+        assert [AppFollowUps(app, orbit).run_once() for _ in range(2)] == [1, 1]
     orbit.run_pending(app.handlers)
 
     assert calls == [(Decimal("0.10"), "SUCCEEDED", "ch_1")]
@@ -56,10 +56,10 @@ def test_a_new_worker_gets_only_the_new_settlements_and_stores_no_position(orbit
     calls: list[Any] = []
     app, stopping = shop(calls), mock.Mock(wait=mock.Mock(side_effect=[False, False, True]))
     charge_and_settle(orbit, app, "1")
-    SettledAppTasks(app).run(stopping)
+    AppFollowUps(app, app.client).run(stopping)
     charge_and_settle(orbit, app, "2")
 
-    assert SettledAppTasks(app).watcher(orbit).run_once() == 1
+    assert AppFollowUps(app, orbit).run_once() == 1
     orbit.run_pending(app.handlers)
     assert [amount for amount, *_ in calls] == [1, 2]
     assert [call.args[0] for call in stopping.wait.call_args_list] == [0, 0, CHECK_SECONDS]
@@ -71,19 +71,51 @@ def test_a_worker_leaves_the_settlement_of_another_version_to_a_worker_that_has_
     old, new = shop(calls), App()
     new.task(name="charge", version="v2", on_settled=new.task(name="note")(lambda outcome: None))(lambda: None)
     charge_and_settle(orbit, old, "1")
-    watcher = SettledAppTasks(new).watcher(orbit)
+    watcher = AppFollowUps(new, orbit)
 
     assert [watcher.run_once(), watcher.run_once()] == [1, 0]
     orbit.run_pending(old)
     assert [amount for amount, *_ in calls] == [1]
 
 
-def test_a_follower_that_does_not_exist_is_an_error() -> None:
-    app = App()
-    app.task(name="charge", on_settled="missing")(lambda: None)
+def test_each_way_to_end_without_success_causes_one_call_of_on_failure(orbit: InMemoryOrbit) -> None:
+    app, calls = App(), []
 
-    with pytest.raises(ConfigError, match="on_settled"):
-        SettledAppTasks(app)
+    @app.task(name="failed")
+    def failed(amount: Decimal, state: str, error: Any, result_id: str) -> None:
+        calls.append((amount, state, error and error["code"], result_id))
+
+    @app.task(name="charge", on_failure=failed, tags=["shop"], sensitive=True)
+    def charge(amount: Decimal) -> None:
+        assert amount != 1
+
+    handles = [charge.delay(Decimal(amount)) for amount in "123"]
+    handles[1].cancel()
+    for _ in range(2):
+        orbit.run_pending(app)
+
+    assert sorted(calls) == [(1, "FAILED", "AssertionError", handles[0].id), (2, "CANCELED", None, handles[1].id)]
+    followers = [orbit.get_task(task.task_id) for task in orbit.list_tasks(handler="failed")]
+    assert [(list(task.tags), task.sensitive) for task in followers] == [(["shop"], True)] * 2
+
+
+def test_a_worker_watches_for_failures_before_it_runs_a_task(orbit: InMemoryOrbit) -> None:
+    app = App()
+    app.task(name="charge", aliases=["bill"], on_failure=app.task(name="failed")(lambda: None))(lambda: None)
+
+    app.worker()
+
+    assert orbit.store.watched_handlers == {"charge", "bill"}
+
+
+@pytest.mark.usefixtures("orbit")
+@pytest.mark.parametrize("option", ["on_failure", "on_settled"])
+def test_a_follower_that_does_not_exist_is_an_error(option: str) -> None:
+    app = App()
+    app.task(name="charge", **{option: "missing"})(lambda: None)
+
+    with pytest.raises(ConfigError, match=option):
+        AppFollowUps(app, app.client)
 
 
 def test_a_direct_handle_signals_and_reads_progress(orbit: InMemoryOrbit) -> None:
@@ -142,6 +174,6 @@ def test_a_worker_warns_about_a_follower_that_cannot_take_the_arguments(original
     app.task(name="record")(follower)
     stopped.set()
 
-    SettledAppTasks(app).run(stopped)
+    AppFollowUps(app, app.client).run(stopped)
 
     assert [problem in message for message in caplog.messages] == ([] if problem is None else [True])

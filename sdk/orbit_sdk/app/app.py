@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypedDict, Typ
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.config import Config, QueueConfig
+from orbit_sdk.app.follow_ups import AppFollowUps, names_with
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.schedules import app_schedules, app_source, declared_tasks
-from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.app.task_types import AsyncContextTask, AsyncTask, ContextDecorator, ContextTask, Decorator, TakesCtx
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client import in_memory
@@ -31,6 +31,7 @@ from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import AlreadyExists, ConfigError, NotFound
 from orbit_sdk.models.queues import Queue
+from orbit_sdk.tasks.follow_ups import OPTIONS
 from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
@@ -309,10 +310,14 @@ class App:
             late_results=self.config.late_results,
         )
         self.register(worker.handlers)
-        # In the background, the worker declares the App's schedules to Orbit, and submits its `on_settled` tasks.
+        # In the background, the worker declares the App's schedules to Orbit, and submits its follow-up tasks.
         source = app_source(self, self._module_name)  # the name under which the App owns its schedules
         schedules = ScheduleSync(self.credentials, source, lambda: app_schedules(self), declared_tasks(self))
-        worker.background += [schedules.run, SettledAppTasks(self).run]
+        worker.background.append(schedules.run)
+        if any(names_with(self, option) for option in OPTIONS):
+            follow_ups = AppFollowUps(self, self.client)
+            follow_ups.watch()
+            worker.background.append(follow_ups.run)
         return worker
 
     @property

@@ -114,8 +114,6 @@ class AppTask(Schedulable, Generic[P, R]):
             self.options = TaskOptions.of(
                 options, other_names=("queue", "priority", "version", "name", "takes_context")
             )
-            if self.options.on_failure is not None:
-                raise ConfigError("on_failure is only for Django tasks")
             self.options.check_for(function, takes_context=self._takes_context)
             for schedule in self.options.named_schedules:
                 self._check_schedule(schedule)

@@ -18,8 +18,8 @@ from functools import partial
 from typing import Any
 
 from orbit_sdk.app import App
+from orbit_sdk.app.follow_ups import AppFollowUps
 from orbit_sdk.app.schedules import app_schedules
-from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.asynchronous import AsyncOrbitClient
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
@@ -145,9 +145,11 @@ class SimulatedOrbit(PollingClient):
 
     def run_pending(self, handlers: Worker | Handlers | App, *, limit: int | None = None) -> int:
         """Run the ready tasks that `handlers` can run, and return the number of attempts."""
+        follow_ups = None
         if isinstance(handlers, App):
             self._schedule_clock.fire(self, partial(app_schedules, handlers))
-            SettledAppTasks(handlers).watcher(self).catch_up()
+            follow_ups = AppFollowUps(handlers, self)
+            follow_ups.catch_up()
         registry = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
         asked: set[Doubt] = set()  # the UNKNOWN tasks whose reconcile functions this call has already asked
@@ -157,10 +159,8 @@ class SimulatedOrbit(PollingClient):
             if task is not None and (handler := _handler_of(task, registry)) is not None:
                 self._run(task, handler)
                 ran += 1
-            elif not self._inquiries.ask(registry, asked):
-                break  # No task can start, and no reconcile function has decided an UNKNOWN one.
-            elif isinstance(handlers, App):  # A reconcile function has decided a task, which may have `on_settled`.
-                SettledAppTasks(handlers).watcher(self).catch_up()
+            elif not (follow_ups and follow_ups.run_once()) and not self._inquiries.ask(registry, asked):
+                break  # No task can start or follow, and no reconcile function has decided an UNKNOWN one.
         return ran
 
     def _new_publisher(self) -> ChildPublisher:

@@ -6,7 +6,8 @@ workers can get the same ending, so whatever follows it must be safe to repeat.
 
 import logging
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -14,12 +15,28 @@ from typing import NamedTuple
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.encoding.names import Id, Revision
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import Answer, post, without_none
-from orbit_sdk.errors import Exhausted, NotFound, OutcomeUnknown, Unauthenticated, Unavailable
+from orbit_sdk.errors import (
+    ConfigError,
+    Exhausted,
+    IdempotencyConflict,
+    InvalidRequest,
+    NotFound,
+    OrbitError,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.shared.endings import ENDINGS_MAX, HANDLERS_MAX, EndingKind
 from orbit_sdk.states import EventType, TaskState
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, Cause
+from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
+from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
 # The time between two checks for follow-up tasks. The lease of a project's job lasts longer than this.
@@ -28,7 +45,7 @@ LONGEST_DELAY_SECONDS = 300.0
 # These errors are not caused by the item: they pass by themselves, or affect all items alike. So they are raised to the
 # caller, and postpone nothing.
 _GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
-_OPTIONS = {EndingKind.FAILURE: "on_failure", EndingKind.SETTLEMENT: "on_settled"}
+_KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
 
 
 @dataclass(frozen=True)
@@ -61,22 +78,22 @@ def _read_endings(answer: Answer) -> list[Ending]:
 
 
 class Watcher:
-    """Enqueues the follow-up tasks for the endings of one kind, of the tasks whose names `handlers` returns.
+    """Enqueues the follow-up tasks that `option` names, for the tasks whose names `handlers` returns.
 
-    `follow` gets each ending with its task and payload. It returns False to leave the ending to a worker with other
+    `follow` gets the cause of each follow-up task. It returns False to leave the ending to a worker with other
     code, and raises an error only if a retry may fix it. For `check_health`, see `Postponed`.
     """
 
     def __init__(
         self,
         client: OrbitClient,
-        kind: EndingKind,
+        option: str,
         handlers: Callable[[], Collection[str]],
-        follow: Callable[[Ending, Task], bool],
+        follow: Callable[[Cause], bool],
         check_health: Callable[[], object] = lambda: None,
     ) -> None:
         self._client = client
-        self._kind = kind
+        self._option = option
         self._handlers = handlers
         self._follow = follow
         self._postponed = Postponed(check_health)
@@ -85,32 +102,37 @@ class Watcher:
     def run_once(self) -> int:
         """Follow up one page of endings, and confirm them. Return the page's length, or 0 if nothing was new."""
         self._postponed.retry_due()
-        page = self.unconfirmed()
+        page = self._unconfirmed()
         while len(page) == ENDINGS_MAX and not any(map(self._is_new, page)):  # It would hide the newer endings.
-            page = self.unconfirmed(after=page[-1].ending_id)
+            page = self._unconfirmed(after=page[-1].ending_id)
         new = [ending for ending in page if self._is_new(ending)]
         handled = [ending for ending in new if self._postponed.attempt(self._name(ending), partial(self._try, ending))]
         confirm(self._client, [ending for ending in handled if ending not in self._left])
         return len(page) if new else 0
 
-    def catch_up(self) -> None:
-        """Follow up endings until no full page is left."""
-        while self.run_once() >= ENDINGS_MAX:
-            pass
+    def start(self) -> None:
+        """Have Orbit record the endings from now on. Raises ConfigError if this worker may not read them."""
+        try:
+            self._unconfirmed()
+        except PermissionDenied as error:
+            needs = "needs a credential with tasks:read and workers:consume"
+            raise ConfigError(f"{self._option} {needs}: {error}") from None
 
-    def unconfirmed(self, after: str | None = None) -> list[Ending]:
+    def _unconfirmed(self, after: str | None = None) -> list[Ending]:
         """Return the oldest endings that no worker has confirmed."""
         names = sorted(self._handlers())
         endings = []
         for first in range(0, len(names), HANDLERS_MAX):
-            endings += watch(self._client, self._kind, handlers=names[first : first + HANDLERS_MAX], after=after)
+            endings += watch(
+                self._client, _KINDS[self._option], handlers=names[first : first + HANDLERS_MAX], after=after
+            )
         return sorted(endings, key=lambda ending: ending.ending_id)[:ENDINGS_MAX]
 
     def _is_new(self, ending: Ending) -> bool:
         return ending not in self._left and self._name(ending) not in self._postponed
 
     def _name(self, ending: Ending) -> str:
-        return f"{_OPTIONS[self._kind]} task of task {ending.task_id}"
+        return f"{self._option} task of task {ending.task_id}"
 
     def _try(self, ending: Ending) -> None:
         try:
@@ -118,8 +140,57 @@ class Watcher:
         except NotFound:
             _log.error("The %s is skipped: retention has deleted that task.", self._name(ending))
             return
-        if not self._follow(ending, task):
+        cause = _cause_of(self._option, ending, task)
+        if task.erased_at is not None:
+            self._report_erased(cause)
+        elif not self._follow(cause):
             self._left.add(ending)
+
+    def _report_erased(self, cause: Cause) -> None:
+        """Log an error, unless the follow-up task was enqueued before the task's arguments were erased."""
+        try:
+            self._client.get_task(reference_of(cause.key))
+        except (NotFound, PermissionDenied):
+            message = "The %s task of task %s is skipped: its sensitive arguments were erased."
+            _log.error(message, cause.option, cause.id)
+
+
+def _cause_of(option: str, ending: Ending, task: Task) -> Cause:
+    return Cause(
+        option=option,
+        key=f"failed:{task.task_id}" if option == ON_FAILURE else f"settled:{task.task_id}:{ending.revision}",
+        id=task.task_id,
+        handler=task.handler,
+        handler_version=task.handler_version,
+        payload=task.payload,
+        sensitive=bool(task.sensitive),
+        tags=task.tags,
+        state=str(task.state),
+        error=None if task.error is None else {"code": task.error.code, "message": task.error.message},
+        restore_token=restore_token_of(task),
+        result=task.result,
+    )
+
+
+@contextmanager
+def enqueueing(
+    cause: Cause, name: str, *, is_sensitive: bool, may_pass: tuple[type[Exception], ...] = ()
+) -> Iterator[None]:
+    """Surround the call of the follow-up task `name`. Raise an error only if a retry may fix it, and log the others.
+
+    `is_sensitive` is that task's own option. `may_pass` has further errors that are worth a retry.
+    """
+    with masking([cause.payload, cause.result], when=cause.sensitive or is_sensitive), inheriting(cause.restore_token):
+        try:
+            yield
+        except IdempotencyConflict:
+            _log.info("Another version of the code has enqueued the %s task of task %s.", cause.option, cause.id)
+        except Exception as error:  # The arguments may be too large, and a key function can raise anything.
+            is_permanent = isinstance(error, InvalidRequest | ConfigError | PayloadTooLarge)
+            if isinstance(error, (OrbitError, *may_pass)) and not is_permanent:
+                raise
+            message = "The %s task %s cannot be enqueued and is skipped: %s (key %s)"
+            _log.exception(message, cause.option, name, error, cause.key)
 
 
 class _Item(NamedTuple):

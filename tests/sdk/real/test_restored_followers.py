@@ -3,7 +3,7 @@
 import pytest
 
 from orbit_sdk import App, OrbitClient, RetryPolicy, TaskState
-from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.app.follow_ups import AppFollowUps
 from tests.support.fixtures import make_site
 from tests.workers_app.nodes import serving
 
@@ -26,7 +26,7 @@ def test_only_a_follower_that_is_safe_to_repeat_is_ready():
         for handle in handles:
             client.reconcile_task(handle.task_id, handle.task().revision, "SUCCEEDED", "The bank confirmed it.")
 
-        SettledAppTasks(app).watcher(client).run_once()
+        AppFollowUps(app, client).run_once()
 
         states = {task.handler: task.state for task in client.list_tasks()}
         assert (states["unsafe"], states["safe"]) == (TaskState.UNKNOWN, TaskState.READY)

@@ -22,7 +22,7 @@ from typing import Annotated
 from typer import Argument, BadParameter, Exit, Option
 
 from orbit_sdk.app import App
-from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.app.follow_ups import AppFollowUps
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.worker_logging import set_up_logging
@@ -162,6 +162,6 @@ def _burst_of(task_worker: Worker, app: App | None, health: Health) -> Iterator[
     with OrbitClient.from_credentials(task_worker.credentials) as client:
         chores: list[Callable[[], object]] = []
         if app is not None:
-            # The background job that submits `on_settled` tasks may lag behind.
-            chores.append(SettledAppTasks(app).watcher(app.client).catch_up)
+            # The background job that submits follow-up tasks may lag behind.
+            chores.append(AppFollowUps(app, app.client).catch_up)
         yield Burst(client, task_worker, health, chores=chores)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from itertools import product
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
@@ -37,7 +38,7 @@ from orbit_sdk.internals import asgiref, django, optional, python
 from orbit_sdk.internals.checking import ADVICE, problems_in
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.tasks.settled import SIGNATURE_WARNING, can_follow, signature_of
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, signature_warning
 from orbit_sdk.tasks.submission_rules import check_submission
 
 if TYPE_CHECKING:
@@ -66,8 +67,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_task_options(project)
         yield from _check_limited_queues(project)
         yield from _check_outcome_options(project)
-        yield from _check_on_settled_signatures(project)
-        yield from _check_on_failure(project)
+        yield from _check_followers(project)
         yield from _check_schedules(project)
         yield from _check_named_schedules(project)
         yield from _check_submissions(project)
@@ -219,49 +219,29 @@ def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
             yield Error(f"{name}: {error}", id="orbit_sdk.E003")
 
 
-def _check_on_failure(project: "ProjectTasks") -> Iterator[CheckMessage]:
-    """Report an `on_failure` that is not a task, or that cannot take the arguments of the failed task."""
-    from orbit_sdk.contrib.django.defining.on_failure import follower_of, signature_warning  # needs a tasks library
+def _check_followers(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    """Report an `on_failure` that is not a task, and a follow-up task that cannot take its arguments."""
+    from orbit_sdk.app.follow_ups import signature_warnings
+    from orbit_sdk.contrib.django.defining.followers import follower_of, task_signature  # needs a tasks library
 
-    for path, task in project.tasks.items():
+    warnings: list[tuple[str, str | None]] = []
+    for (path, task), option in product(project.tasks.items(), OPTIONS):
         try:
-            follower = follower_of(task, project.backend)
+            follower = follower_of(task, option, project.backend)
         except ConfigError as error:
-            yield Error(f"{path}: {error}", id="orbit_sdk.E002")
+            if option == ON_FAILURE:  # An unknown `on_settled` is reported with the other options.
+                yield Error(f"{path}: {error}", id="orbit_sdk.E002")
             continue
-        if follower is None:
-            continue
-        warning = signature_warning(task, follower)
-        if warning:
-            hint = "Give it the same parameters, followed by any of `state`, `error` and `result_id`."
-            yield Warning(warning, hint=hint, id="orbit_sdk.W014")
-
-
-def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessage]:
-    """Report an `on_settled` task that cannot take its arguments.
-
-    Without this check, the mistake would show only after an operator has reconciled a task.
-    """
-    from orbit_sdk.app.settled import signature_warnings
-
-    warnings = []
-    for path, task in project.tasks.items():
-        on_settled = options_of(task, project.backend).on_settled
-        follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
-        if follower is not None and hasattr(follower, "enqueue"):
-            task_signature = signature_of(task.func, takes_context=task.takes_context)
-            follower_signature = signature_of(follower.func, takes_context=follower.takes_context)
-            if not can_follow(task_signature, follower_signature):
-                warnings.append(
-                    SIGNATURE_WARNING.format(
-                        task=path, passes=task_signature, follower=follower.module_path, takes=follower_signature
-                    )
-                )
+        if follower is not None:
+            passes, takes = task_signature(task), task_signature(follower)
+            warnings.append((option, signature_warning(option, path, passes, follower.module_path, takes)))
     for app in project.apps:
-        with suppress(ConfigError):  # W010 reports an `on_settled` that names no task.
+        with suppress(ConfigError):  # W010 reports it.
             warnings += signature_warnings(app)
-    for warning in warnings:
-        yield Warning(warning, hint="Give it the same parameters, followed by `outcome`.", id="orbit_sdk.W014")
+    for option, warning in warnings:
+        if warning is not None:
+            added = "any of `state`, `error` and `result_id`" if option == ON_FAILURE else "`outcome`"
+            yield Warning(warning, hint=f"Give it the same parameters, followed by {added}.", id="orbit_sdk.W014")
 
 
 def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:

@@ -213,16 +213,9 @@ class OutboxCommand(models.Model):
 
 
 class FeedPosition(models.Model):
-    """How far a background job of the project's workers has got. There are three kinds of rows, with separate IDs.
+    """The time from which a task's refused and canceled entries cause `on_failure` (`worker/failed_entries.py`)."""
 
-    For `on_settled`, each destination has a row with its position in Orbit's event feed. The Celery integration keeps
-    its own position in another row.
-
-    Each task with `on_failure` has a row too. Its `cursor` is a time: only entries that were refused or canceled
-    from then on cause a call of `on_failure` (see `worker/failed_entries.py`).
-    """
-
-    cursor: Text = models.TextField()  # The cursor of the last processed event.
+    cursor: Text = models.TextField()
 
     objects: models.Manager[FeedPosition] = models.Manager()
 

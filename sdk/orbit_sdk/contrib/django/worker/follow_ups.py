@@ -7,6 +7,7 @@ several processes handle the same ending.
 import threading
 from collections.abc import Callable, Collection
 from contextlib import closing
+from functools import partial
 
 from orbit_sdk.app import App
 from orbit_sdk.client.blocking import OrbitClient
@@ -14,16 +15,17 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.leases import Lease, job_name
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database
+from orbit_sdk.contrib.django.worker.followers import Followers
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
-from orbit_sdk.contrib.django.worker.settled import SettledTasks
-from orbit_sdk.shared.endings import ENDINGS_MAX, EndingKind
+from orbit_sdk.shared.endings import ENDINGS_MAX
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, ON_SETTLED, OPTIONS
 
 IDLE_SECONDS = 1.0
 
 
 class FollowUps:
-    """Follows up the tasks of the backend `alias`, and those of `apps`. For `has_relay`, see `SettledTasks`.
+    """Follows up the tasks of the backend `alias`, and those of `apps`. For `has_relay`, see `Followers`.
 
     `names_with` returns the names of the tasks that have an option. It is called repeatedly, because the worker may
     import more tasks.
@@ -42,11 +44,9 @@ class FollowUps:
         self._alias = alias
         self._names_with = names_with
         self._apps = apps
-        self.failures = FailedTasks(client, alias, lambda: names_with("on_failure"))
-        follow = SettledTasks(client, alias, apps, has_relay=has_relay).follow
-        self._settlements = Watcher(
-            client, EndingKind.SETTLEMENT, lambda: names_with("on_settled"), follow, check_outbox_database
-        )
+        follow = Followers(client, alias, apps, has_relay=has_relay).follow
+        self.failures = FailedTasks(client, alias, partial(names_with, ON_FAILURE), follow)
+        self._settlements = Watcher(client, ON_SETTLED, partial(names_with, ON_SETTLED), follow, check_outbox_database)
 
     def run(self, stopping: threading.Event) -> None:
         """Check for endings until `stopping` is set, unless another process has the job's lease."""
@@ -66,9 +66,9 @@ class FollowUps:
             )
 
     def _abilities(self) -> list[str]:
-        options = ("on_failure", "on_settled")
-        names = [f"{option}:{name}" for option in options for name in self._names_with(option)]
-        return names + [key for app in self._apps for key, task in app.tasks.items() if task.options.on_settled]
+        names = [f"{option}:{name}" for option in OPTIONS for name in self._names_with(option)]
+        with_versions = [key for app in self._apps for key in app.tasks]
+        return names + with_versions if names else []
 
     def _check(self) -> float:
         """Handle some endings, and return the seconds until the next check."""

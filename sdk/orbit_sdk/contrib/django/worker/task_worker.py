@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.utils.module_loading import autodiscover_modules, import_string
 
-from orbit_sdk.app import App
-from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.app import App, follow_ups
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import DjangoTask, Task, task_backends
 from orbit_sdk.contrib.django.defining.options import options_of
@@ -75,10 +74,7 @@ class ProjectTasks:
         for path, options in self._options_of_known_tasks():
             if getattr(options, option) is not None:
                 names.update([path, *(options.aliases or ())])
-        if option == "on_settled":
-            app_tasks = [task for app in self.apps for task in app.tasks.values()]
-            names.update(name for task in app_tasks if task.options.on_settled is not None for name in task.names)
-        return names
+        return names.union(*(follow_ups.names_with(app, option) for app in self.apps))
 
     def _options_of_known_tasks(self) -> list[tuple[str, TaskOptions]]:
         """Return the module path and the options of each task of this backend that has been imported so far."""
@@ -99,8 +95,7 @@ class ProjectTasks:
         register(handlers, self.backend.alias)
         for app in self._apps.values():
             app.register(handlers)
-            # The object is not needed. Its constructor raises ConfigError for an `on_settled` that names no task.
-            SettledAppTasks(app)
+            list(follow_ups.signature_warnings(app))  # It raises ConfigError for an option that names no task.
         for library in self.libraries:
             library.register(handlers)
 

@@ -67,6 +67,17 @@ def test_equal_calls_of_two_tenants_each_run_for_their_tenant(app, orbit, option
     assert [handle.get(0) for handle in handles] == TENANTS
 
 
+def test_a_follow_up_task_and_its_key_function_have_the_tenant_of_the_failed_task(app, orbit):
+    follower = app.task(name="failed", resource_key=lambda order_id: f"of-{current_tenant()}")(whose)
+    failing = app.task(name="job", on_failure=follower)(lambda order_id: 1 / 0)
+
+    for_each_tenant(lambda: failing.delay(7))
+    orbit.run_pending()
+
+    followers = [orbit.get_task(one.task_id) for one in orbit.list_tasks(handler="failed")]
+    assert sorted((one.result, one.resource_key) for one in followers) == [(t, f"tenant:{t}/of-{t}") for t in TENANTS]
+
+
 def test_a_flow_and_its_parts_belong_to_the_tenant(app, orbit):
     part = app.task(name="job", resource_key="printer", tags="mail")(whose)
 

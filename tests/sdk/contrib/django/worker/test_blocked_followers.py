@@ -5,7 +5,7 @@ from django.db import DataError, ProgrammingError
 from django.test import override_settings
 
 from orbit_sdk import App, PermissionDenied, Unknown
-from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.app.follow_ups import AppFollowUps
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -148,13 +148,13 @@ def test_an_app_passes_a_follower_that_it_may_not_submit(orbit, monkeypatch, wor
 
     monkeypatch.setattr(orbit, "submit_task", submit_unless_broken)
     BROKEN.add("first")
-    worker = SettledAppTasks(app).watcher(orbit)
+    worker = AppFollowUps(app, orbit)
 
     worker.run_once()
     orbit.run_pending(app.handlers)
     assert CALLS == ["second"]
 
     BROKEN.clear()
-    (SettledAppTasks(app).watcher(orbit) if worker_is_new else worker).run_once()
+    (AppFollowUps(app, orbit) if worker_is_new else worker).run_once()
     orbit.run_pending(app.handlers)
     assert CALLS == ["second", "first"]

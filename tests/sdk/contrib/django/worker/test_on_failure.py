@@ -7,12 +7,12 @@ from django.core.checks import run_checks
 from django.test import override_settings
 from django.utils import timezone
 
-from orbit_sdk import App, Config, ConfigError, Debounce, Fail, Unknown
+from orbit_sdk import App, Config, Debounce, Fail, Unknown
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.contrib.django.worker.failures import FailedTasks
+from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import sent, settings_of
 
@@ -178,7 +178,7 @@ def test_a_cancel_causes_the_call_if_no_worker_has_seen_the_refusal(orbit, refus
 
 @pytest.mark.parametrize("is_sent", [False, True])
 def test_cancel_all_spares_the_call_for_a_refusal(orbit, exporting, refused_with_tag, is_sent):
-    FailedTasks(orbit, "default", lambda: [exporting.module_path]).run_once()
+    FollowUps(orbit, "default", lambda option: [exporting.module_path]).run_once()
     if is_sent:
         Relay(orbit).run_once()
 
@@ -272,6 +272,18 @@ def test_the_system_check_reports_a_follower_that_cannot_run(name, ids):
     assert [message.id.partition(".")[2] for message in run_checks() if "on_failure" in message.msg] == ids
 
 
-def test_an_app_task_cannot_have_it():
-    with pytest.raises(ConfigError, match="on_failure"):
-        App(Config()).task(on_failure="record")(export)
+def test_an_app_task_of_a_project_gets_a_call_for_a_failure_and_for_a_refusal(orbit, monkeypatch):
+    app, calls = App(Config(outbox=True)), []
+    task(record)  # The project finds an App in a module that has tasks.
+    monkeypatch.setitem(globals(), "project_app", app)
+    failing = app.task(name="export", on_failure=app.task(name="note")(lambda job, state: calls.append((job, state))))(
+        export
+    )
+    failing.apply_async([1], key="taken")
+    orbit.run_pending()
+    OutboxEntry.objects.filter(key="taken").delete()
+    failing.apply_async([2], key="taken")
+
+    orbit.run_pending()
+
+    assert calls == [(1, "FAILED"), (2, "REFUSED")]

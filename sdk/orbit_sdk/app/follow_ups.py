@@ -1,0 +1,125 @@
+"""Submits the `on_failure` and `on_settled` tasks of an App. Every worker of the App does this."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from orbit_sdk.app import sending
+from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
+from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, Cause, follower_kwargs, signature_warning
+from orbit_sdk.tasks.tags import inherited
+
+if TYPE_CHECKING:
+    from orbit_sdk.app.app import App
+
+_log = logging.getLogger("orbit_sdk.settled")
+
+
+class AppFollowUps:
+    """Reads the endings of an App's tasks through `client`. Raises ConfigError if an option names no task."""
+
+    def __init__(self, app: App, client: OrbitClient) -> None:
+        self._warnings = [warning for _, warning in signature_warnings(app)]
+        follow_directly = partial(follow, app, client.submit_task)
+        self._watchers = {
+            option: Watcher(client, option, partial(names_with, app, option), follow_directly) for option in OPTIONS
+        }
+
+    def watch(self) -> None:
+        """Have failures recorded before the first task runs. Raises ConfigError if the credential cannot do that."""
+        try:
+            self._watchers[ON_FAILURE].start()
+        except OrbitError as error:
+            if not error.outcome_unknown:
+                raise
+            _log.warning("This worker cannot watch for failures yet: %s. It will retry.", error)
+
+    def run(self, stopping: threading.Event) -> None:
+        """Check for endings until `stopping` is set. A persistent failure is logged once, and retried."""
+        for warning in self._warnings:
+            _log.warning("%s", warning)
+        pause, last_failure = 0.0, None
+        while not stopping.wait(pause):
+            try:
+                pause = 0.0 if self.run_once() else CHECK_SECONDS
+                last_failure = None
+            except OrbitError as error:
+                if last_failure is not type(error):
+                    message = "This worker cannot submit on_settled tasks or on_failure tasks: %s. It will retry."
+                    _log.error(message, error)
+                pause, last_failure = CHECK_SECONDS, type(error)
+
+    def run_once(self) -> int:
+        """Handle one page of each kind, and return how many endings there were."""
+        return sum(watcher.run_once() for watcher in self._watchers.values())
+
+    def catch_up(self) -> None:
+        while self.run_once():
+            pass
+
+
+def names_with(app: App, option: str) -> set[str]:
+    """Return the names and aliases of the App's tasks that have the option."""
+    return {name for task in app.tasks.values() if getattr(task.options, option) is not None for name in task.names}
+
+
+def follow(
+    app: App, submit: Callable[[str, SubmitTask], object], cause: Cause, may_pass: tuple[type[Exception], ...] = ()
+) -> bool:
+    """Call `submit` with the follower's key and request, if there is one. Return False if the App lacks the task."""
+    of_version = (task for task in app.tasks.values() if task.version == cause.handler_version)
+    task = next((task for task in of_version if cause.handler in task.names), None)
+    if task is None:
+        return False
+    if (follower := _follower_of(task, cause.option)) is not None:
+        with (
+            enqueueing(cause, follower.name, is_sensitive=bool(follower.options.sensitive), may_pass=may_pass),
+            sending.tenants().activated(cause.tags),
+        ):
+            submit(cause.key, _request(cause, task, follower))
+    return True
+
+
+def _request(cause: Cause, task: AppTask[Any, Any], follower: AppTask[Any, Any]) -> SubmitTask:
+    # The stored arguments are JSON, and two kinds must be converted back.
+    # 1. Tuples and enum members were stored as lists and plain values. The ended task's annotations restore them.
+    args, kwargs = task._restored_arguments(cause.payload["args"], cause.payload["kwargs"])
+    # 2. Other values, such as a UUID, were stored as text, and `typed` lists their positions and names. This wraps each
+    # in a marker, which `readable_arguments` converts to the type in the follower's annotation.
+    args, kwargs = wrapped_arguments(args, kwargs, cause.payload.get("typed", ()))
+    kwargs = follower_kwargs(cause, task._signature, follower._signature, args, kwargs)
+    args, kwargs = follower._types.readable_arguments(args, kwargs)
+    # The arguments of a sensitive task make the follower sensitive too. None keeps the follower's own option.
+    return follower.request(args, kwargs, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
+
+
+def signature_warnings(app: App) -> Iterator[tuple[str, str]]:
+    """Yield the option and a description of each follower that could not be called. Raises ConfigError."""
+    for task in app.tasks.values():
+        for option in OPTIONS:
+            if (follower := _follower_of(task, option)) is not None:
+                warning = signature_warning(option, task.name, task._signature, follower.name, follower._signature)
+                if warning is not None:
+                    yield option, warning
+
+
+def _follower_of(task: AppTask[Any, Any], option: str) -> AppTask[Any, Any] | None:
+    """Return the task that the option names. Of several versions with that name, the last registered one wins."""
+    wanted = getattr(task.options, option)
+    if wanted is None:
+        return None
+    named = (other for other in reversed(task.app.tasks.values()) if wanted in other.names)
+    follower = wanted if isinstance(wanted, AppTask) else next(named, None)
+    if follower is None:
+        raise ConfigError(f"task {task.name!r}: {option} must be a task of this App or its name, not {wanted!r}")
+    # As its own follower, a task could fail and follow forever.
+    return None if follower is task and option == ON_FAILURE else follower

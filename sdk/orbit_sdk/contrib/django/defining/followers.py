@@ -1,0 +1,29 @@
+"""Finds the *follower* of a Django task: the task that its option `on_failure` or `on_settled` names."""
+
+from inspect import Signature
+from typing import TYPE_CHECKING
+
+from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
+from orbit_sdk.contrib.django.defining.payloads import known_task
+from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.compat import DjangoTask
+
+
+def follower_of(task: "DjangoTask", option: str, backend: HasOptions) -> OrbitTask | None:
+    """Return the task that the option names, if the task has it. Raises ConfigError."""
+    wanted = getattr(options_of(task, backend), option)  # a task, its dotted path or None
+    if wanted is None:
+        return None
+    follower = known_task(wanted) if isinstance(wanted, str) else wanted
+    if not isinstance(follower, OrbitTask):
+        raise ConfigError(f"{option} must be a Django task on Orbit or its dotted path, not {wanted!r}")
+    # A pattern in TASK_OPTIONS can match the follower too. As its own follower, it could fail and follow forever.
+    return None if follower.module_path == task.module_path and option == ON_FAILURE else follower
+
+
+def task_signature(task: "DjangoTask") -> Signature:
+    return signature_of(task.func, takes_context=task.takes_context)

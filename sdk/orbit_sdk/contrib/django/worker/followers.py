@@ -1,0 +1,112 @@
+"""Enqueues the `on_failure` or `on_settled` task, the *follower*, of a project's Django task or App task."""
+
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+
+from django.db import Error as DatabaseError
+
+from orbit_sdk.app import App
+from orbit_sdk.app import follow_ups as of_apps
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contrib.django.defining.arguments import types_of
+from orbit_sdk.contrib.django.defining.followers import follower_of, task_signature
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import declared_task, read_payload
+from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
+from orbit_sdk.contrib.django.defining.task import OrbitTask
+from orbit_sdk.contrib.django.defining.tenants import following
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
+from orbit_sdk.encoding.typed_writing import stored
+from orbit_sdk.errors import ApplicationFull, ConfigError, QueueFull
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.endings import enqueueing
+from orbit_sdk.tasks.follow_ups import Cause, follower_kwargs
+from orbit_sdk.tasks.tags import inherited
+
+_log = logging.getLogger("orbit_sdk.settled")
+
+
+class Followers:
+    """Enqueues the followers of the tasks of the backend `alias`, and of `apps`.
+
+    `has_relay` says that a relay is known to send the outbox. An App's follower can then wait there if its queue is
+    full. Otherwise it might never leave the outbox, so only an App with `outbox=True` stores followers there.
+    """
+
+    def __init__(self, client: OrbitClient, alias: str, apps: Collection[App], *, has_relay: bool) -> None:
+        self._client = client
+        self._alias = alias
+        self._apps = apps
+        self._has_relay = has_relay
+
+    def follow(self, cause: Cause) -> bool:
+        """Enqueue the follower, unless the outbox has it. Return False if this code lacks the task that has ended."""
+        if entries.find(entries.reference_of(cause.key)) is not None:
+            return True
+        with following(cause.key, cause.tags):  # This gives the follower the tenant of its cause.
+            return any(self._follow_app_task(app, cause) for app in self._apps) or self._follow_django_task(cause)
+
+    def _follow_app_task(self, app: App, cause: Cause) -> bool:
+        submit = self._submit_or_store if self._has_relay or app.config.outbox else self._client.submit_task
+        return of_apps.follow(app, submit, cause, may_pass=(DatabaseError,))
+
+    def _submit_or_store(self, key: str, request: SubmitTask) -> None:
+        """Submit an App's follower. If Orbit has no room, store it in the outbox, so that it delays no later one."""
+        # Of debounced calls, the one that arrives last runs. A direct submission could overtake an earlier call in the
+        # outbox, so all go through the outbox.
+        if request.debounce is not None:
+            self._store(key, request)
+            return
+        try:
+            self._client.submit_task(key, request)
+        except (QueueFull, ApplicationFull):
+            self._store(key, request)
+
+    def _store(self, key: str, request: SubmitTask) -> None:
+        with suppress(entries.OutboxConflict):  # Another version of the code has just enqueued it.
+            entries.add(key, request, backend=self._alias)
+
+    def _follow_django_task(self, cause: Cause) -> bool:
+        task = declared_task(cause.handler)
+        if task is None:
+            return False
+        try:
+            follower = follower_of(task, cause.option, orbit_backend(self._alias))
+        except ConfigError as error:
+            _log.error("The %s task of task %s is skipped: %s", cause.option, cause.id, error)
+            return True
+        if follower is not None:
+            is_sensitive = bool(options_of(follower).sensitive)
+            with enqueueing(cause, follower.module_path, is_sensitive=is_sensitive, may_pass=(DatabaseError,)):
+                _enqueue(cause, task, follower)
+        return True
+
+
+def _enqueue(cause: Cause, task: DjangoTask, follower: OrbitTask) -> None:
+    call = read_payload(cause.payload)
+    if call is None:
+        _log.error("The %s task of task %s is skipped: its arguments are erased or invalid.", cause.option, cause.id)
+        return
+    # First build the follower's arguments in their stored form, where a value that JSON lacks is text with a mark.
+    args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
+    result = cause.result
+    # The result keeps its Decimals only if the follower's parameter `result` is annotated with them.
+    if not types_of(follower).declares_decimals_of(result, "result"):
+        result = decode(encode_text(result))  # Its Decimals become plain numbers.
+    cause = cause._replace(id=call.reference or cause.id, result=stored(result, "result", decimals_are_json=False))
+    kwargs = follower_kwargs(cause, task_signature(task), task_signature(follower), args, kwargs)
+    # Then convert the marked values to the types in the follower's annotations, as a caller would pass them.
+    args, kwargs = types_of(follower).readable_arguments(args, kwargs)
+    # `sensitive=None` keeps the follower's own option, whereas False would turn it off.
+    follower = follower.using(key=cause.key, sensitive=cause.sensitive or None, tags=inherited(cause.tags))
+    with (
+        # Nobody would see a TypeError here. With wrong arguments, the follower fails instead and can be replayed.
+        unchecked_arguments(),
+        suppress(entries.OutboxConflict),  # Another version of the code has just enqueued it.
+    ):
+        follower.enqueue(*args, **kwargs)

@@ -1,0 +1,147 @@
+"""The rules of `on_failure` and `on_settled` that Django tasks and App tasks share.
+
+The task that one of these options names is the *follower*. It gets the arguments of the task that has failed or was
+settled, and some details of that *cause*. The second half of this module compares signatures, for followers and for
+reconcile functions.
+"""
+
+import inspect
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from orbit_sdk.encoding import signatures
+
+ON_FAILURE, ON_SETTLED = OPTIONS = ("on_failure", "on_settled")
+_FAILURE_DETAILS = ("state", "error", "result_id")
+
+
+class Cause(NamedTuple):
+    """What a follower is built from: a task that has ended in Orbit, or an outbox entry that has failed."""
+
+    option: str  # that names the follower
+    key: str  # the follower's idempotency key, which is the same in every process and every release
+    id: str  # of the task, or the reference of the entry
+    handler: str
+    handler_version: str
+    payload: Any
+    sensitive: bool
+    tags: Collection[str]
+    state: str
+    error: dict[str, str] | None
+    restore_token: str | None  # set if the follower may already have run before a restore from a backup
+    result: Any = None
+
+
+def follower_kwargs(
+    cause: Cause,
+    original: inspect.Signature,
+    follower: inspect.Signature,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return `kwargs` with the details of the cause that the follower takes. Neither signature includes the context."""
+    if cause.option == ON_FAILURE:
+        details = {"state": cause.state, "error": cause.error, "result_id": cause.id}
+        return {name: details[name] for name in _failure_details(original, follower)} | dict(kwargs)
+    with_outcome = {**kwargs, "outcome": cause.state}
+    try:
+        # This raises if the function cannot take `result`, or if one of the task's arguments already fills it.
+        follower.bind_partial(*args, **with_outcome, result=None)
+    except TypeError:
+        return with_outcome
+    return {**with_outcome, "result": cause.result} if "result" in follower.parameters else with_outcome
+
+
+def signature_warning(
+    option: str, task: str, passes: inspect.Signature, follower: str, takes: inspect.Signature
+) -> str | None:
+    """Describe the mismatch if the follower cannot take the task's arguments. No signature includes the context."""
+    can_follow = _can_follow_failure if option == ON_FAILURE else _can_follow_settlement
+    if can_follow(passes, takes):
+        return None
+    added = "" if option == ON_FAILURE else " and `outcome`"
+    return f"The {option} task {follower}{takes} cannot take the arguments of {task}{passes}{added}."
+
+
+def _failure_details(original: inspect.Signature, follower: inspect.Signature) -> list[str]:
+    """Return the names of the details that `follower` takes. A parameter that both have keeps its argument."""
+    return [name for name in _FAILURE_DETAILS if name in follower.parameters and name not in original.parameters]
+
+
+def _can_follow_failure(original: inspect.Signature, follower: inspect.Signature) -> bool:
+    details = _failure_details(original, follower)
+    other_parameters = [parameter for parameter in follower.parameters.values() if parameter.name not in details]
+    takes_arguments = can_take_calls(original, follower.replace(parameters=other_parameters))
+    # Details are passed by keyword, so the task's positional arguments must not fill their parameters.
+    filled_by_position = _positional_names(follower)[: len(_positional_names(original))]
+    return takes_arguments and set(details).isdisjoint(filled_by_position)
+
+
+def _positional_names(signature: inspect.Signature) -> list[str]:
+    # The kinds are ordered, so this also includes positional-only parameters.
+    return [one.name for one in signature.parameters.values() if one.kind <= one.POSITIONAL_OR_KEYWORD]
+
+
+def _can_follow_settlement(original: inspect.Signature, follower: inspect.Signature) -> bool:
+    """Whether at least one call of a task, with `outcome` added, would fit its `on_settled` task."""
+    parameters = list(original.parameters.values())
+    if _has_variadic(parameters):
+        return _binds(follower.bind_partial, positional=0, keywords=["outcome"])  # The other arguments are unknown.
+    additions = [["outcome"]]
+    if "result" in follower.parameters:
+        additions.append(["outcome", "result"])
+    return any(
+        _binds(follower.bind, positional, [*keywords, *added])
+        for positional, keywords in _possible_calls(parameters)
+        for added in additions
+    )
+
+
+def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> bool:
+    """Whether `other`, such as a reconcile function, can be called with the arguments of the task `original`.
+
+    It must accept a call with only the task's required arguments, and a call with all the task's arguments.
+    """
+    parameters = list(original.parameters.values())
+    if _has_variadic(parameters):
+        return True  # The arguments are unknown.
+    accepted_counts = set()  # of arguments, in the calls that `other` accepts
+    for positional, keywords in _possible_calls(parameters):
+        if _binds(other.bind, positional, keywords):
+            accepted_counts.add(positional + len(keywords))
+    required_count = sum(parameter.default is parameter.empty for parameter in parameters)
+    return required_count in accepted_counts and len(parameters) in accepted_counts
+
+
+def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspect.Signature:
+    """The signature of a task's function as its callers see it."""
+    signature = signatures.signature_of(function)
+    return signature.replace(parameters=list(signature.parameters.values())[1:]) if takes_context else signature
+
+
+def _has_variadic(parameters: Sequence[inspect.Parameter]) -> bool:
+    return any(parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) for parameter in parameters)
+
+
+def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[int, list[str]]]:
+    """Yield ways to call a function, each as its number of positional arguments and the names of the others.
+
+    For `def f(a, b=0)`, the calls with only the required argument come first: `(0, ["a"])` and `(1, [])`. Then the
+    optional arguments are added one by one: `(0, ["a", "b"])`, `(1, ["b"])` and `(2, [])`.
+    """
+    optional = [parameter.name for parameter in parameters if parameter.default is not parameter.empty]
+    for count in range(len(optional) + 1):
+        omitted = optional[count:]
+        passed = [parameter for parameter in parameters if parameter.name not in omitted]
+        positional_max = sum(parameter.kind is not parameter.KEYWORD_ONLY for parameter in passed)
+        for positional in range(positional_max + 1):
+            yield positional, [parameter.name for parameter in passed[positional:]]
+
+
+def _binds(bind: Callable[..., object], positional: int, keywords: Sequence[str]) -> bool:
+    """Whether a signature's `bind` accepts this number of positional arguments and these keywords."""
+    try:
+        bind(*[None] * positional, **dict.fromkeys(keywords))
+    except TypeError:
+        return False
+    return True

@@ -39,11 +39,26 @@ from tasks_app.states import LEASED
 from workers_app.connected_workers import running_per_session, silent_workers, stranded
 from workers_app.models import APP_VERSION_MARK, Versions, WorkerSession
 from workers_app.operators import ATTEMPTS_SCANNED_MAX, Right, drain_session, lost_leases
+from workers_app.protocol.closing import DROPPED, INTERNAL_ERROR, CloseCode
 
 OWNED_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
 QUEUES_IN_LIST_MAX: Final = 6
 _FLOW_NOTE: Final = _("built in, runs task workflows")
+# What each close code means for an operator, and whether it needs attention.
+_CLOSURES: Final[dict[int, tuple[str, Any]]] = {
+    CloseCode.NORMAL: ("info", _("The worker had finished its tasks and asked to stop.")),
+    CloseCode.NODE_RESTARTS: ("info", _("The node restarted, or an operator drained the worker.")),
+    CloseCode.TAKEN_OVER: ("info", _("The worker had opened a newer connection.")),
+    CloseCode.TOO_LARGE: ("warning", _("The worker sent a message that was too large.")),
+    CloseCode.CREDENTIAL: ("warning", _("The worker’s credential was revoked, has expired or has lost permissions.")),
+    CloseCode.FORBIDDEN: ("warning", _("The worker asked for a queue that does not exist or that it may not use.")),
+    CloseCode.SILENT: ("warning", _("The worker did not respond in time.")),
+    CloseCode.NODE_FULL: ("warning", _("The node had too many connections.")),
+    DROPPED: ("warning", _("The worker did not read its messages in time.")),
+    INTERNAL_ERROR: ("warning", _("The node had an internal error. Its log has the details.")),
+}
+_INVALID_MESSAGE: Final = ("warning", _("The worker sent an invalid message."))  # also for WebSocket's own codes
 
 add_tile(
     "workers",
@@ -334,6 +349,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return {
             "heading": target.worker_name,
             "status": self.status(target),
+            "closure": None if target.close_code is None else _CLOSURES.get(target.close_code, _INVALID_MESSAGE),
             "versions": Versions.parse(target.sdk),
             "queues": list(queues),
             "handlers": [(name, version, self._workers_url(name, version)) for name, version in _handlers(target)],

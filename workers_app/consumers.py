@@ -17,7 +17,7 @@ from tasks_app.wire import handshakes
 from workers_app.connections.connection import WorkerConnection
 from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
-from workers_app.protocol.closing import CloseCode
+from workers_app.protocol.closing import INTERNAL_ERROR, CloseCode, Closure
 
 # Before the accept, a close code is sent as HTTP status 400, 401, 403 or 503 (see
 # `orbit_project.serving.sockets.websockets`).
@@ -69,10 +69,10 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         assert self._connection is not None
         await self._connection.received(text_data)
 
-    async def disconnect(self, code: int | None) -> None:
+    async def disconnect(self, code: int | None, by_socket: Closure | None = None) -> None:
         """Removes the worker from the hub, and releases the tasks that were reserved for it."""
         if self._connection is not None:
-            await self._connection.lost()
+            await self._connection.lost(by_socket)
 
     async def send(self, text: str) -> None:
         """Sends a text frame. Waits while the worker is not reading."""
@@ -90,14 +90,20 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         """
         self.scope, self.base_send = scope, send
         message = await receive()  # websocket.connect
+        by_socket = None
         try:
             await self.connect()
             if self._connection is None:
                 return
             while (message := await receive())["type"] == "websocket.receive":
                 await self.receive(message.get("text"), message.get("bytes"))
+            if closed_by_server := message.get("closed_by_server"):  # Orbit's own server adds this to the message.
+                by_socket = Closure(*closed_by_server)
+        except Exception:
+            by_socket = Closure(INTERNAL_ERROR, "internal error")
+            raise
         finally:  # This also runs after an error, so that reservations are released before their leases expire.
-            await self.disconnect(message.get("code"))
+            await self.disconnect(message.get("code"), by_socket)
 
     async def _admit(self) -> Principal:
         """Checks the handshake in the same order as the HTTP API, and returns the principal. Raises _Refused."""

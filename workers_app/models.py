@@ -15,6 +15,7 @@ from tasks_app.models.tenancy import Namespace
 
 # A session's `sdk` column has the SDK's version. This mark and the application's version may follow it.
 APP_VERSION_MARK: Final = " app/"
+CLOSE_REASON_LENGTH_MAX: Final = 255
 
 
 class Versions(NamedTuple):
@@ -55,6 +56,9 @@ class WorkerSession(models.Model):
     connected_at = InstantField(db_comment="time of the latest hello")
     seen_at = InstantField(db_comment="when the node last confirmed the connection")
     disconnected_at = InstantField(null=True, db_comment="when the last connection was lost; NULL while connected")
+    closed_at = InstantField(null=True, db_comment="when a server last closed a connection; kept after a reconnect")
+    close_code = models.SmallIntegerField(null=True, db_comment="the WebSocket code of that close")
+    close_reason = ExactTextField(max_length=CLOSE_REASON_LENGTH_MAX, null=True, db_comment="the reason for that close")
 
     class Meta:
         db_table = "orbit_worker_session"
@@ -66,6 +70,9 @@ class WorkerSession(models.Model):
                 "worker_session_disconnected_at_iff_unconnected",
                 "disconnected_at",
                 condition=models.Q(connection_id__isnull=True),
+            ),
+            exactly_when(
+                "worker_session_closed_at_iff_close_code", "closed_at", condition=models.Q(close_code__isnull=False)
             ),
         ]
         indexes = [

@@ -12,7 +12,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from django.db.models import F
+from django.db.models import F, QuerySet
 
 from tasks_app import ids
 from tasks_app.databases import crash_points
@@ -21,6 +21,7 @@ from tasks_app.domain.tasks.attempts.attempts import release_in
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.records.rows import TaskRow, held_by_session
 from tasks_app.domain.tasks.submission.registry import handler_refs
+from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, reload_principal
 from tasks_app.errors import NotFound
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
@@ -28,8 +29,9 @@ from tasks_app.limits import SESSION_RESUME_SECONDS
 from tasks_app.models import Queue
 from tasks_app.rules.attempt_items import AttemptRef
 from tasks_app.states import Action
-from workers_app.models import WorkerSession
+from workers_app.models import CLOSE_REASON_LENGTH_MAX, WorkerSession
 from workers_app.protocol.client_messages import Capability, Hello
+from workers_app.protocol.closing import Closure
 
 DEAD_AFTER_SECONDS = 120  # A session without a heartbeat for this long is marked as disconnected.
 PRUNE_AFTER_SECONDS = 24 * 3600
@@ -45,6 +47,7 @@ class OpenedSession:
     capabilities: dict[int, Capability]  # the name and version of each of its handlers, by handler id
     owned: tuple[TaskRow, ...]  # the tasks that a resumed session still has reserved or running
     now_us: int
+    queue_ids: tuple[str, ...]
 
 
 def open_session(principal: Principal, hello: Hello, *, node_id: str, connection_id: str) -> OpenedSession:
@@ -53,18 +56,19 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
     Raises NotFound if a queue is not in the namespace, PermissionDenied if a queue is out of scope or the credential
     may not consume, and Unauthenticated if the credential is no longer valid.
     """
+    queue_ids = _queue_ids(principal, hello.queues)
     capabilities = _register_handlers(principal.namespace_id, hello)
     # Generated outside the transaction, so that a retry after a lost COMMIT finds its own row and resumes it.
     new_id = ids.new_id(run_transaction(lambda tx: tx.now_us))
     owner = {"namespace_id": principal.namespace_id, "credential_id": principal.credential_id}
 
     def run(tx: Tx) -> OpenedSession:
-        _authorise(reload_principal(tx, principal.credential_id), hello.queue_ids)
+        _authorise(reload_principal(tx, principal.credential_id), queue_ids)
         columns = {
             "worker_name": hello.worker_name,
             "sdk": hello.sdk or None,
             "capacity": hello.capacity,
-            "queue_ids": json.dumps(hello.queue_ids),
+            "queue_ids": json.dumps(queue_ids),
             "handlers": json.dumps(list(hello.capabilities()), ensure_ascii=False),
             "resource_keys": hello.resource_keys,
             "steps": hello.steps,
@@ -83,18 +87,27 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             session = WorkerSession.objects.select_for_update().filter(pk=session_id, **owner).first()
             if session is None:
                 continue
-            old_and_new_queues = sorted({*json.loads(session.queue_ids), *hello.queue_ids})
+            old_and_new_queues = sorted({*json.loads(session.queue_ids), *queue_ids})
             # Find the tasks that the session has reserved or running. While it has any, it can always be resumed.
             owned = held_by_session(tx, session_id, old_and_new_queues)
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
             if owned or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
                 WorkerSession.objects.filter(pk=session_id).update(**columns)
                 resumed = session_id == hello.session_id
-                return OpenedSession(session_id, resumed, capabilities, owned, tx.now_us)
+                return OpenedSession(session_id, resumed, capabilities, owned, tx.now_us, queue_ids)
         WorkerSession.objects.create(session_id=new_id, opened_at=to_datetime(tx.now_us), **owner, **columns)
-        return OpenedSession(new_id, False, capabilities, (), tx.now_us)
+        return OpenedSession(new_id, False, capabilities, (), tx.now_us, queue_ids)
 
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
+
+
+def _queue_ids(principal: Principal, names_or_ids: Sequence[str]) -> tuple[str, ...]:
+    """Returns the ids of the queues, each once. Raises NotFound for an unknown name."""
+    found = queues.ids_of(principal, names_or_ids)
+    for name, queue_id in found.items():
+        if queue_id == ids.NO_ID:
+            raise NotFound(f"no such queue: {name}")
+    return tuple(dict.fromkeys(found.values()))
 
 
 def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]:
@@ -117,8 +130,8 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
     Deleted queues are allowed, so that a worker that reconnects keeps serving its other queues.
     """
     principal.require(Action.WORKERS_CONSUME)
-    queues = Queue.objects.filter(pk__in=queue_ids, namespace_id=principal.namespace_id)
-    known = set(queues.values_list("pk", flat=True))
+    in_namespace = Queue.objects.filter(pk__in=queue_ids, namespace_id=principal.namespace_id)
+    known = set(in_namespace.values_list("pk", flat=True))
     for queue_id in queue_ids:
         if queue_id not in known:
             raise NotFound(f"no such queue: {queue_id}")  # the same error for a queue of another namespace
@@ -131,8 +144,10 @@ def update_capacity(session_id: str, connection_id: str, *, capacity: int, drain
     run_transaction(lambda tx: session.update(capacity=capacity, draining=draining))
 
 
-def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[AttemptRef] = ()) -> bool:
-    """Marks the session as disconnected and releases its unstarted reservations.
+def close_session(
+    session_id: str, connection_id: str, *, unstarted: Sequence[AttemptRef] = (), closure: Closure | None = None
+) -> bool:
+    """Marks the session as disconnected, releases its unstarted reservations, and stores why the server closed it.
 
     Returns False if a new connection, on any server, has already resumed the session. The new connection's `welcome`
     told the worker about the reservations that existed at that moment, so the worker keeps them. Only the reservations
@@ -143,6 +158,8 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[At
 
     def run(tx: Tx) -> bool:
         closed_rows = session.filter(connection_id=connection_id).update(connection_id=None, disconnected_at=tx.now_us)
+        if closure is not None:  # Also if the worker has reconnected meanwhile, which most do at once.
+            _store_closure(tx, session, closure)
         to_release = unstarted
         if unstarted and not closed_rows:
             resumed_session = session.select_for_update().first()
@@ -159,6 +176,17 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[At
         return closed_rows == 1
 
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
+
+
+def note_refusal(session_id: str, credential_id: str, closure: Closure) -> None:
+    """Stores why the server has refused to resume a session."""
+    session = WorkerSession.objects.filter(pk=session_id, credential_id=credential_id)
+    run_transaction(lambda tx: _store_closure(tx, session, closure))
+
+
+def _store_closure(tx: Tx, session: QuerySet[WorkerSession], closure: Closure) -> None:
+    reason = closure.reason[:CLOSE_REASON_LENGTH_MAX]
+    session.update(closed_at=tx.now_us, close_code=closure.code, close_reason=reason)
 
 
 def prune() -> int:

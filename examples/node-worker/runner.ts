@@ -7,7 +7,7 @@ import type { HeldItem, Hello, Offer, ServerMessage } from "./orbit.js";
 export interface Options {
   url: string;
   token: string;
-  /** Queue ids. */
+  /** Queue names or ids. */
   queues: string[];
   handlers: { name: string; version: string; run: Handler }[];
   /** How many tasks run at once. */

@@ -118,3 +118,13 @@ def test_celerys_built_in_tasks_are_left_out(world: World, viewer):
         assert "shop.mail" in page and "celery.harvest" in page and "more handler" not in page
         assert ">celery.chain" not in page
     assert "built-in tasks are not listed" in page
+
+
+def test_the_page_says_why_the_server_closed_the_connection(world: World, viewer):
+    closure = {"closed_at": now(), "close_code": 4400, "close_reason": "<b>: is not a known field"}
+    gone = worker(world, "gone", SDK, connected_at=1, connection_id=None, disconnected_at=now(), **closure)
+    page = viewer.get(detail(gone)).content.decode()
+    assert "The worker sent an invalid message." in page and "4400 &lt;b&gt;: is not a known field" in page
+    assert "reconnected" not in page
+    assert "It has reconnected since." in text(viewer.get(detail(worker(world, "back", SDK, **closure))))
+    assert "The server closed" not in text(viewer.get(detail(worker(world, "healthy", SDK))))

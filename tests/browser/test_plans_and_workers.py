@@ -2,10 +2,13 @@
 
 import json
 
+import pytest
+
 from tasks_app.domain.plans import plans
 from tasks_app.models import Plan
-from tests.admin.world import World
+from tests.admin.world import World, detail
 from tests.browser.conftest import overflow
+from tests.tasks_app.factories import now
 
 
 def test_a_plan_is_added_and_edited_with_a_preview(world: World, log_in, picture):
@@ -62,3 +65,15 @@ def test_workers_are_found_by_handler_and_version(world: World, log_in, picture)
 
     assert page.locator("#result_list tbody .field-name").all_inner_texts() == ["web-2"]
     assert page.faults == []
+
+
+@pytest.mark.parametrize("width", ["desktop", "phone"])
+@pytest.mark.parametrize(("language", "words"), [("en", "sent an invalid message"), ("zh-hans", "无效的消息")])
+def test_a_workers_page_says_why_it_was_disconnected(world: World, log_in, picture, width, language, words):
+    reason = f"items[0].{'x' * 64}: is not a known field"
+    session = world.worker_session(closed_at=now(), close_code=4400, close_reason=reason)
+    page = log_in("viewer", detail(session), width=width, language=language)
+    picture(page, f"worker-closed-{width}-{language}")
+    notice = page.locator(".orbit-notice-warning").inner_text()
+    assert words in notice and f"4400 {reason}" in notice
+    assert overflow(page) <= 0

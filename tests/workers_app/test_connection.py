@@ -61,7 +61,7 @@ class Queues:
 
     async def _run(self, work: Callable[[], Any], *, key: str) -> OpenedSession:
         """A connection first asks the pool to open its session; these tests need no other answer."""
-        return OpenedSession(SESSION, False, {1: HANDLER}, (), 1)
+        return OpenedSession(SESSION, False, {1: HANDLER}, (), 1, (wire.QUEUE,))
 
     async def _release(self, items: Sequence[Item], *, application_id: str) -> list[Result]:
         if self.fails_with is not None:

@@ -56,7 +56,7 @@ def test_unknown_and_foreign_queues_are_not_found(tenant: Tenant) -> None:
     other = make_tenant()
     for queue_id in ("0" * 32, other.queue_id):
         with pytest.raises(NotFound):
-            open_session(tenant, queue_ids=(tenant.queue_id, queue_id))
+            open_session(tenant, queues=(tenant.queue_id, queue_id))
     assert not WorkerSession.objects.filter(namespace_id=tenant.namespace_id).exists()
 
 
@@ -103,7 +103,7 @@ def test_session_that_holds_an_attempt_is_resumed_however_long_it_was_gone(tenan
 
 def test_held_attempts_of_queues_that_the_new_hello_does_not_name_are_reported_too(tenant: Tenant) -> None:
     opened, offer = reserved(tenant)
-    again = open_session(tenant, session_id=opened.session_id, queue_ids=(tenant.queue(),))
+    again = open_session(tenant, session_id=opened.session_id, queues=(tenant.queue(),))
     assert [held.attempt_id for held in again.owned] == [offer.task.attempt_id]
 
 

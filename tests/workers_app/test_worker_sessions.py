@@ -69,9 +69,16 @@ def test_frame_that_is_no_message_is_4400(node: Node, frame: bytes | str) -> Non
 
 
 def test_unknown_and_foreign_queue_are_4403_with_the_same_words(node: Node, foreign: Node) -> None:
-    for queue_id in ("0" * 32, foreign.queue_id):
+    for queue_id in ("0" * 32, foreign.queue_id, foreign.api.make_queue()["name"]):
         error = say_hello(node.socket(), queue_id).assert_closed(4403, "PERMISSION_DENIED")
         assert error["message"] == f"no such queue: {queue_id}"
+
+
+def test_a_queue_can_be_named(node: Node) -> None:
+    queue = node.api.make_queue()
+    worker = node.worker(queue["name"], queue["queue_id"], node.api.make_queue()["name"])
+    node.submit(queue["queue_id"])
+    worker.complete(worker.expect("offer"))
 
 
 def test_queue_out_of_scope_is_4403(node: Node) -> None:

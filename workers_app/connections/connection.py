@@ -12,17 +12,18 @@ from __future__ import annotations
 
 import asyncio
 from enum import Enum, auto
+from functools import partial
 from typing import Protocol
 
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import INBOUND_FRAMES_IN_FLIGHT_MAX
 from workers_app import sessions, telemetry
-from workers_app.background import Background
+from workers_app.background import Background, logging_errors
 from workers_app.connections import handshake
 from workers_app.connections.session import Services, Session
 from workers_app.protocol import client_messages, closing, server_messages
-from workers_app.protocol.closing import CloseCode, ProtocolError
+from workers_app.protocol.closing import CloseCode, Closure, ProtocolError
 
 CLOSE_WAIT_SECONDS = 1.0  # How long a close waits for pending answers.
 
@@ -75,6 +76,8 @@ class WorkerConnection:
         self._transport = transport
         self._node = node
         self._state = State.OPEN
+        self._closure: Closure | None = None
+        self._session_to_resume: str | None = None
         self._background = Background()
         self._hello_wait = handshake.HelloWait()
         self._in_flight = asyncio.Semaphore(INBOUND_FRAMES_IN_FLIGHT_MAX)
@@ -137,6 +140,7 @@ class WorkerConnection:
         """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
         self._hello_wait.accept_hello()  # Raises for a second `hello`.
+        self._session_to_resume = hello.session_id
         hello.check_policy(principal.policy)  # Only STRICT lets a worker keep slots for normal priorities.
         try:
             # This runs in a database thread. `key` gives each application its fair share of those threads.
@@ -193,6 +197,7 @@ class WorkerConnection:
         if self.has_started_closing:
             return
         self._state = State.CLOSED if self.is_disconnected else State.CLOSING
+        self._closure = Closure(code.value, reason)
         self._hello_wait.stop()
         if self.session is not None:
             self.session.offers.stop()
@@ -208,12 +213,20 @@ class WorkerConnection:
             await self.send(server_messages.error(code=closing.ERROR_CODES[code], message=reason, re=in_reply_to))
         await self._transport.close(code.value, reason)
 
-    async def lost(self) -> None:
-        """Handles the disconnect, and removes the connection from the server."""
+    async def lost(self, by_socket: Closure | None = None) -> None:
+        """Handles the disconnect, and removes the connection from the server.
+
+        `by_socket` says why the server's socket has closed by itself, for example after a frame that was too large.
+        """
+        closure = self._closure or by_socket
         self._state = State.CLOSED if self.has_started_closing else State.LOST
         self._hello_wait.stop()
         try:
             if self.session is not None:
-                await self.session.disconnected()
+                await self.session.disconnected(closure)
+            elif self._session_to_resume is not None and closure is not None:
+                note = partial(sessions.note_refusal, self._session_to_resume, self.principal.credential_id, closure)
+                noting = self._node.commit_queues.pool.run(note, key=self.principal.application_id)
+                await logging_errors(noting, "noting a refused worker")
         finally:
             self._node.forget(self)

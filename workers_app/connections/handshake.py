@@ -60,7 +60,7 @@ def claimant(principal: Principal, hello: Hello, opened: OpenedSession) -> Claim
         namespace_id=principal.namespace_id,
         policy=principal.policy,
         session_id=opened.session_id,
-        queue_ids=hello.queue_ids,
+        queue_ids=opened.queue_ids,
         handler_refs=tuple(sorted(opened.capabilities)),  # Its keys are the ids of the worker's handlers.
         resource_keys=hello.resource_keys,
     )

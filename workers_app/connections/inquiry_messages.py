@@ -27,7 +27,7 @@ class InquiryMessages:
         # or not at all (UNDECLARED).
         declared = hello.capabilities()
         self.declarations = {handler_ref: declared[handler] for handler_ref, handler in self._capabilities.items()}
-        self._respondent = Respondent(principal.credential_id, hello.worker_name, hello.queue_ids, self.declarations)
+        self._respondent = Respondent(principal.credential_id, hello.worker_name, opened.queue_ids, self.declarations)
         self._handler_refs = frozenset(opened.capabilities)
         self._principal = principal
         self._pool = pool

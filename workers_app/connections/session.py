@@ -32,6 +32,7 @@ from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts
 from workers_app.database_clock import DatabaseClock
 from workers_app.poll_pace import PollPace
 from workers_app.protocol import client_messages, server_messages
+from workers_app.protocol.closing import Closure
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
 BULK_ANSWER_LENGTH = 16 * 1024  # A longer answer carries recorded steps or a payload.
@@ -256,11 +257,13 @@ class Session:
 
     # -- Disconnect
 
-    async def disconnected(self) -> None:
+    async def disconnected(self, closure: Closure | None) -> None:
         """Releases the unstarted attempts. Running attempts keep their leases, so that the worker can resume them."""
         self.offers.stop()
         connection_id, namespace_id = self._connection.connection_id, self._connection.principal.namespace_id
         unstarted = [attempt.as_ref(namespace_id) for attempt in self.owned.unstarted_newest_first()]
         telemetry.connection_lost(session_id=self.session_id, reserved=len(unstarted), running=self.owned.running)
-        close = self._in_db_thread(lambda: sessions.close_session(self.session_id, connection_id, unstarted=unstarted))
+        close = self._in_db_thread(
+            lambda: sessions.close_session(self.session_id, connection_id, unstarted=unstarted, closure=closure)
+        )
         await logging_errors(close, "closing a session")

@@ -1,7 +1,7 @@
 """Defines the close codes of worker connections, and the error that closes one."""
 
 from enum import IntEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 
 class CloseCode(IntEnum):
@@ -37,6 +37,17 @@ CLOSE_CODES: Final[dict[str, CloseCode]] = {
     "PERMISSION_DENIED": CloseCode.FORBIDDEN,
     "NOT_FOUND": CloseCode.FORBIDDEN,
 }
+
+
+# The socket's own codes, beside those of the protocol. DROPPED is never sent: it stands for a close without a frame.
+DROPPED, INTERNAL_ERROR = 1006, 1011
+
+
+class Closure(NamedTuple):
+    """Why the server closed a connection."""
+
+    code: int
+    reason: str
 
 
 class ProtocolError(Exception):

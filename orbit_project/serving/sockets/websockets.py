@@ -31,7 +31,7 @@ from tasks_app.errors import InvalidArgument, Unavailable
 if TYPE_CHECKING:
     from orbit_project.serving.sockets.daphne_server import OrbitServer
 
-CLOSE_NO_CODE, CLOSE_NOT_TEXT, CLOSE_INTERNAL, CLOSE_SILENT = 1005, 1007, 1011, 4408
+CLOSE_NO_CODE, CLOSE_DROPPED, CLOSE_NOT_TEXT, CLOSE_INTERNAL, CLOSE_SILENT = 1005, 1006, 1007, 1011, 4408
 INBOX_FRAMES_MAX = limits.INBOUND_FRAMES_IN_FLIGHT_MAX
 INBOX_BYTES_MAX = 2 * limits.FRAME_BYTES_MAX  # 64 of the longest frames would be 64 MiB for each connection
 CLOSE_HANDSHAKE_SECONDS = 2
@@ -89,6 +89,7 @@ class OrbitWebSocket(WebSocketProtocol):
         self._writable = asyncio.Event()
         self._writable.set()
         self.is_disconnected = False
+        self._closed_by_server: tuple[int, str] | None = None  # the first code and reason, unless the peer was first
         self.receipts = ReadReceipts(self.sendPing)
 
     # -- Handshake
@@ -130,7 +131,8 @@ class OrbitWebSocket(WebSocketProtocol):
     def onClose(self, wasClean: bool, code: int | None, reason: str | None) -> None:
         self.server.protocol_disconnected(self)
         if self.application_queue is not None:
-            self.application_queue.put_nowait({"type": "websocket.disconnect", "code": code or CLOSE_NO_CODE})
+            message = {"type": "websocket.disconnect", "code": code or CLOSE_NO_CODE}
+            self.application_queue.put_nowait(message | {"closed_by_server": self._closed_by_server})
 
     def check(self, now: float) -> None:
         """Ping, and disconnect a peer that is silent or does not read. Replaces Daphne's wall-clock checks."""
@@ -207,8 +209,10 @@ class OrbitWebSocket(WebSocketProtocol):
         self.receipts.sent_bytes += len(data)
         self.transport.write(data)
 
-    def sendCloseFrame(self, *args: Any, **kwargs: Any) -> None:
-        super().sendCloseFrame(*args, **kwargs)
+    def sendCloseFrame(self, code: int | None = None, reasonUtf8: bytes | None = None, isReply: bool = False) -> None:
+        if self.state == self.STATE_OPEN and not isReply:
+            self._closed_by_server = (code or _CLOSE_NORMAL, (reasonUtf8 or b"").decode(errors="ignore"))
+        super().sendCloseFrame(code, reasonUtf8, isReply)
         # Sending the frame can make `sendData` abort the connection, which sets `droppedByMe`. Autobahn does not notice
         # that, and sets the state to CLOSING although the connection is closed already.
         if self.droppedByMe:
@@ -222,6 +226,7 @@ class OrbitWebSocket(WebSocketProtocol):
         """Drop the connection without a closing handshake, which this client would not read."""
         self.wasClean = False
         self.wasNotCleanReason = reason
+        self._closed_by_server = self._closed_by_server or (CLOSE_DROPPED, reason)
         telemetry.websocket_aborted(self.caller.address, reason)
         self.dropConnection(abort=True)
 

@@ -7,7 +7,7 @@ The SDK encodes them, the server parses them, and the published schema is derive
 from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Raw, field, json
+from msgspec import Meta, Raw, json
 
 from . import limits
 from .declarations import (
@@ -116,9 +116,9 @@ class Hello(Frame, kw_only=True):
     protocol: Annotated[int, between(PROTOCOL_VERSION, PROTOCOL_VERSION), published(const=PROTOCOL_VERSION)]
     worker_name: Name
     capacity: Annotated[int, between(limits.CAPACITY_MIN, limits.CAPACITY_MAX)]
-    queue_ids: Annotated[tuple[Id, ...], count(1, limits.HELLO_QUEUES_MAX), published(uniqueItems=True)] = field(
-        name="queues"
-    )
+    queues: Annotated[
+        tuple[Name, ...], count(1, limits.HELLO_QUEUES_MAX), published(uniqueItems=True), doc("Names or ids.")
+    ]
     handlers: Annotated[tuple[DeclaredHandler, ...], count(1, limits.HELLO_HANDLERS_MAX), published(uniqueItems=True)]
     resource_keys: Annotated[bool, doc("The worker also takes tasks that have a resource key.")] = False
     start_on_offer: Annotated[bool, doc("It runs each offered task at once, so offers can include `started`.")] = False
@@ -142,7 +142,7 @@ class Hello(Frame, kw_only=True):
     def conflicts(self) -> Iterator[Fault]:
         if self.sdk and (reason := printable_fault(self.sdk, length_max=limits.SDK_NAME_LENGTH_MAX)):
             yield Fault("sdk", reason)
-        if len(set(self.queue_ids)) != len(self.queue_ids):
+        if len(set(self.queues)) != len(self.queues):
             yield Fault("queues", "must not list a queue twice")
         if len({(one.handler, one.handler_version) for one in self.handlers}) != len(self.handlers):
             yield Fault("handlers", "must not list the same handler and version twice")

@@ -35,7 +35,7 @@ def test_hello_says_what_the_worker_can_do(node: FakeNode, make_worker: MakeWork
     with worker:
         hello = node.wait(lambda: node.hellos)[0]
 
-    assert (hello.worker_name, hello.capacity, hello.queue_ids) == ("tester", 8, (QUEUE,))
+    assert (hello.worker_name, hello.capacity, hello.queues) == ("tester", 8, (QUEUE,))
     # The last one runs the chains, groups and chords of the queue.
     assert list(hello.capabilities()) == [("a", "v1"), ("a", "v2"), ("orbit.flow", "v1")]
     assert (hello.resource_keys, hello.normal_reserved_slots, hello.session_id) == (False, 0, None)

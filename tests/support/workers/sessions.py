@@ -16,7 +16,7 @@ HANDLERS = (DeclaredHandler("h", "1"),)
 
 def open_session(tenant: Tenant, *, connection_id: str = "c" * 32, **changes: Any) -> OpenedSession:
     hello = Hello(
-        protocol=1, worker_name="w", capacity=4, queue_ids=(tenant.queue_id,), handlers=HANDLERS, resource_keys=True
+        protocol=1, worker_name="w", capacity=4, queues=(tenant.queue_id,), handlers=HANDLERS, resource_keys=True
     )
     return sessions.open_session(
         tenant.principal, replace(hello, **changes), node_id="node", connection_id=connection_id

@@ -67,7 +67,7 @@ def test_hello_carries_all_that_the_worker_said_and_defaults_for_the_rest() -> N
     more = {"resource_keys": True, "normal_reserved_slots": 2, "session_id": SESSION_ID, "sdk": "orbit-sdk/1.0"}
     full, plain = parse(hello(**more)), parse(hello())
     assert fits_schema(hello(**more))
-    assert (plain.worker_name, plain.capacity, plain.queue_ids) == ("reports-1", 8, (QUEUE_ID,))
+    assert (plain.worker_name, plain.capacity, plain.queues) == ("reports-1", 8, (QUEUE_ID,))
     assert list(plain.capabilities()) == [Capability("object.prepare", "v1")]
     assert [getattr(full, name) for name in more] == list(more.values())
     assert [getattr(plain, name) for name in more] == [False, 0, None, ""]
@@ -145,7 +145,7 @@ SPOILED: list[tuple[str, Frame]] = [
     ("capacity a float", hello(capacity=1.5)),
     ("no queues", hello(queues=[])),
     ("513 queues", hello(queues=[f"{n:032x}" for n in range(513)])),
-    ("a queue by name", hello(queues=["reports"])),
+    ("a queue without a name", hello(queues=[""])),
     ("a queue twice", hello(queues=[QUEUE_ID, QUEUE_ID])),
     ("queues null", hello(queues=None)),
     ("no handlers", hello(handlers=[])),
@@ -204,7 +204,7 @@ def test_what_does_not_validate_ends_the_connection(frame: Frame) -> None:
     ("frame", "field"),
     [
         (hello(capacity=0), "capacity"),
-        (hello(queues=["x"]), "queues[0]"),
+        (hello(queues=[""]), "queues[0]"),
         (with_items("start", held(), held(attempt_id=7)), "items[1].attempt_id"),
         (with_items("finish", failed(), failed(output=1)), "items[1].output"),
         ({"type": "heartbeat", "seq": 5, "Seq": 6}, "Seq"),

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from django.utils import timezone
 
 from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.shared.worker_frames import Answer, encode
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.outcomes import Cancelled, Fail, Report, lost
 from orbit_sdk.worker.running.answering import find_answer, wait_in_lasting_loop
@@ -193,9 +194,9 @@ class Worker:
         if not attempt.has_lease and attempt.report.outcome not in ("SUCCEEDED", "FAILED"):
             attempt.report = lost("LEASE_LOST", "it ended after it had lost its lease")
         lease = attempt.offer["attempt_id"], attempt.offer["fencing_token"]
-        answer = self._send("finish", attempt.report.item(*lease))
+        answer = self._send("finish", encode(attempt.report.item(*lease)).decode())
         if answer["status"] == "INVALID" and attempt.has_lease:
-            self._send("finish", Report("FAILED", code="REPORT_REFUSED", retryable=False).item(*lease))
+            self._send("finish", encode(Report("FAILED", code="REPORT_REFUSED", retryable=False).item(*lease)).decode())
         self.attempts.remove(attempt)
         return answer
 
@@ -208,8 +209,7 @@ class Worker:
         inquiry = Inquiry(asked["inquiry_id"], asked["kind"], task, asked["fencing_token"], asked.get("attempt_id", ""))
         handler = self._handler_of(task)
         answer = find_answer(inquiry, handler, wait_in_lasting_loop, with_traceback=False, publisher=self._publisher)
-        subject = f'"task_id":"{task["task_id"]}","inquiry_id":"{inquiry.inquiry_id}"'
-        self._ask(f'{{"type":"answer","seq":1,{subject}{answer.fields}}}')
+        self._ask(encode(Answer(1, task["task_id"], inquiry.inquiry_id, *answer.members())).decode())
         return task["task_id"], answer.finding
 
     def _ask(self, frame):

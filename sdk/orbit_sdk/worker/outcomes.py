@@ -12,7 +12,9 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any, Literal, SupportsFloat
+from typing import Any, Literal, SupportsFloat, cast
+
+import msgspec
 
 from orbit_sdk import limits
 from orbit_sdk.encoding.delays import delay_ms
@@ -23,6 +25,7 @@ from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.picklable import PicklableException
+from orbit_sdk.shared import worker_frames as frames
 from orbit_sdk.worker.reporting.masking.scopes import masked, masked_json
 
 _RETRY_REQUESTED = "the handler requested a retry"
@@ -180,34 +183,26 @@ class Report:
     snooze_ms: int | None = None
     hold: str | None = None
 
-    def item(self, attempt_id: str, fencing_token: str) -> str:
-        """Return the item of a `finish` message, as JSON text."""
-        text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
-        if self.result is not None:
-            text += f',"result":{self.result}'
-        text += self.error_field
-        if self.is_postponed:
-            text += ',"postponed":true'
-        if self.wait is not None:
-            text += f',"wait":{self.wait}'
-        if self.snooze_ms is not None:
-            hold = "" if self.hold is None else f',"hold":"{self.hold}"'
-            text += f',"snooze":{{"after_ms":{self.snooze_ms}{hold}}}'
+    def item(self, attempt_id: str, fencing_token: str) -> frames.FinishItem:
+        """Return the item of a `finish` message."""
+        held = attempt_id, fencing_token
+        if self.outcome == "SUCCEEDED":
+            return frames.Succeeded(*held, frames.raw(self.result))
+        error = self.error_report
+        if self.outcome == "CANCELED":
+            return frames.Canceled(*held, error)
+        if self.outcome == "WAITING":
+            wait = None if self.wait is None else msgspec.json.decode(self.wait, type=frames.Wait)
+            snooze = None if self.snooze_ms is None else frames.Snooze(self.snooze_ms, cast("Any", self.hold))
+            return frames.Waiting(*held, wait, error, self.is_postponed, snooze)
+        assert error is not None  # noqa: S101 (the other outcomes have a code)
         if self.outcome == "FAILED":
-            text += f',"retryable":{"true" if self.retryable else "false"}'
-            if self.retry_requested:
-                text += ',"retry_requested":true'
-            if self.retry_after_ms is not None:
-                text += f',"retry_after_ms":{self.retry_after_ms}'
-        return text + "}"
+            return frames.Failed(*held, error, self.retryable, self.retry_requested, self.retry_after_ms)
+        return frames.Unknown(*held, error) if self.outcome == "UNKNOWN" else frames.Lost(*held, error)
 
     @property
-    def error_field(self) -> str:
-        """The member `error` with its leading comma, or nothing."""
-        if self.code is None:
-            return ""
-        details = "" if self.details is None else f',"details":{self.details}'
-        return f',"error":{{"code":{encode_text(self.code)},"message":{encode_text(self.message)}{details}}}'
+    def error_report(self) -> frames.ErrorReport | None:
+        return None if self.code is None else frames.ErrorReport(self.code, self.message, frames.raw(self.details))
 
 
 _SUCCEEDED_WITHOUT_RESULT = Report("SUCCEEDED")

@@ -1,14 +1,14 @@
 """Answers to inquiries across connections."""
 
 from orbit_sdk.worker.workflows.reconciling import Answer, Finding
-from tests.support.sdk.worker_session import Session
+from tests.support.sdk.worker_session import TASK, Session
 
 
 def test_an_answer_is_resent_until_a_node_acknowledges_it() -> None:
     session = Session()
     session.receive({"type": "inquiries_due"})
     (inquire,) = session.sent()
-    task = {"task_id": "a" * 32, "handler": "h"}
+    task = TASK | {"task_id": "a" * 32}
     inquiry = {"inquiry_id": "0000000000000001" * 2, "kind": "TASK", "fencing_token": "1", "task": task}
     session.receive({"type": "inquired", "re": inquire["seq"], "inquiry": inquiry})
     inquiries = session.protocol.inquiries

@@ -7,7 +7,7 @@ import pytest
 
 from orbit_sdk.worker.session.reserve import REVIEW_SECONDS, STALL_SECONDS_MAX
 from tasks_app.states import Policy
-from tests.support.sdk.worker_session import Message, Session
+from tests.support.sdk.worker_session import LEASE_UNTIL, Message, Session
 
 TOO_LONG_SECONDS = STALL_SECONDS_MAX + 2 * REVIEW_SECONDS
 
@@ -208,7 +208,7 @@ def test_an_explicit_prefetch_keeps_its_reservations_and_starts_them_with_a_fini
 
 
 def reconnect_holding(session: Session, *items: dict[str, str]) -> list[Message]:
-    session.connect(held=[{**item, "task_id": "t", "state": "RUNNING"} for item in items])
+    session.connect(held=[{**item, "task_id": "t", "state": "RUNNING", "lease_until": LEASE_UNTIL} for item in items])
     return session.sent()
 
 

@@ -7,12 +7,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from orbit_sdk import ConfigError, Fail, Retry
+from orbit_sdk.shared.worker_frames import encode
 from orbit_sdk.worker.outcomes import Report, report_of_exception, report_of_result
 from tests.support import wire
 
 
 def as_the_server_reads_it(report: Report) -> wire.FinishItem:
-    text = f'{{"type":"finish","seq":1,"items":[{report.item("a" * 32, "7")}]}}'
+    text = f'{{"type":"finish","seq":1,"items":[{encode(report.item("a" * 32, "7")).decode()}]}}'
     message = wire.parse_client_message(text)
     assert isinstance(message, wire.Finish)
     return message.items[0]

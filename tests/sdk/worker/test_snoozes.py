@@ -8,6 +8,7 @@ from email.utils import format_datetime
 import pytest
 
 from orbit_sdk import ConfigError, Snooze, SubmitTask
+from orbit_sdk.shared.worker_frames import encode
 from orbit_sdk.testing import InMemoryOrbit, run_handler
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Report
@@ -43,7 +44,7 @@ def test_an_invalid_hold_is_refused():
 
 @in_turn("members", [{"snooze": {"after_ms": -1}}, {"wait": {"children": True}}, {"outcome": "SUCCEEDED"}])
 def test_the_node_refuses_an_invalid_snooze(members):
-    item = json.loads(HOLD.item("1" * 32, "1")) | members
+    item = json.loads(encode(HOLD.item("1" * 32, "1"))) | members
     (parsed,) = wire.parse_client_message(json.dumps({"type": "finish", "seq": 1, "items": [item]})).items
     assert "snooze" in parsed.fault.message
 

@@ -13,6 +13,7 @@ from tests.support import wire
 
 Message = dict[str, Any]
 LEASE_UNTIL = "2999-01-01T00:00:00Z"
+TASK = json.loads(wire.offer_of(task_id="t", origin=None))["task"]
 
 
 class Session:
@@ -55,7 +56,7 @@ class Session:
             message = json.loads(frame)
             if message["type"] == "resize":
                 self.resizes.append((message["capacity"], message.get("reserve", 0)))
-                self.receive({"type": "resized", "re": message["seq"]})
+                self.receive({"type": "resized", "re": message["seq"], "capacity": message["capacity"]})
             else:
                 messages.append(message)
         return messages
@@ -64,7 +65,7 @@ class Session:
         """Offer a task, and return the item that identifies it."""
         self._offers += 1
         item = {"attempt_id": f"{self._offers:032x}", "fencing_token": "1"}
-        message: Message = {"type": "offer", **item, "task": {"task_id": "t", "handler": "h", **task}}
+        message: Message = {"type": "offer", **item, "reserved_until": LEASE_UNTIL, "task": TASK | task}
         if started:
             message["started"] = {"lease_until": LEASE_UNTIL}
         if limited:
@@ -75,9 +76,10 @@ class Session:
     def answer(self, message: Message, status: str, *, next_status: str = "STARTED", state: str = "SUCCEEDED") -> None:
         items = []
         for item in message["items"]:
-            reply = {"attempt_id": item["attempt_id"], "status": status, "state": state, "code": "C", "message": "m"}
+            members = {"state": state, "revision": "3", "lease_until": LEASE_UNTIL, "code": "C", "message": "m"}
+            reply = {"attempt_id": item["attempt_id"], "status": status, **members}
             if "next" in item and status != "INVALID":
-                reply["next"] = {"attempt_id": item["next"]["attempt_id"], "status": next_status, "code": "C"}
+                reply["next"] = {"attempt_id": item["next"]["attempt_id"], "status": next_status, **members}
             items.append(reply)
         kind = {"start": "started", "finish": "finished", "release": "released"}[message["type"]]
         self.receive({"type": kind, "re": message["seq"], "items": items})

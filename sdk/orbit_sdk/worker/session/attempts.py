@@ -13,8 +13,10 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from orbit_sdk.encoding.jsoncodec import encode_text
+import msgspec
+
 from orbit_sdk.encoding.references import result_id_field
+from orbit_sdk.shared import worker_frames as frames
 from orbit_sdk.worker.handling.logs import LogBuffer
 from orbit_sdk.worker.outcomes import Cancelled, Report
 
@@ -47,7 +49,6 @@ class Attempt:
     attempt_id: str
     fencing_token: str
     task: Mapping[str, Any]
-    lease_item: str = field(init=False)  # The JSON item that identifies it in `start`, `renew` and `release`.
     phase: Phase = Phase.OFFERED
 
     # Times, all by the worker's clock.
@@ -88,9 +89,6 @@ class Attempt:
     open_step: str | None = None  # The latest such step that has begun. Its result is sent even without a lease.
     # Such a step has a reconcile function. That function must not be called while the handler may still do the work.
     has_reconciled_step: bool = False
-
-    def __post_init__(self) -> None:
-        self.lease_item = f'{{"attempt_id":"{self.attempt_id}","fencing_token":"{self.fencing_token}"}}'
 
     def __repr__(self) -> str:
         return f"<Attempt {self.attempt_id} {self.phase.value}>"
@@ -141,14 +139,15 @@ class StepReport:
         self._result = text if event == "DONE" else None
         self.committed: Future[None] = Future()
 
-    def item(self) -> str:
-        """Return the item of a `step` message, as JSON text."""
-        fields = f',"name":{encode_text(self.name)},"event":"{self.event}"'
-        if self._result is not None:
-            fields += f',"result":{self._result}'
-        if self.reconcile is not None:
-            fields += f',"reconcile":{self.reconcile}'
-        return f"{self.attempt.lease_item[:-1]}{fields}}}"  # The fields go before the item's closing brace.
+    def item(self) -> frames.StepItem:
+        """Return the item of a `step` message."""
+        step = self.attempt_id, self.attempt.fencing_token, self.name
+        if self.event == "DONE":
+            return frames.StepDone(*step, result=frames.raw(self._result))
+        if self.event == "UNDONE":
+            return frames.StepUndone(*step)
+        reconcile = None if self.reconcile is None else msgspec.json.decode(self.reconcile, type=frames.Reconcile)
+        return frames.StepBegun(*step, reconcile)
 
     @property
     def is_pending(self) -> bool:

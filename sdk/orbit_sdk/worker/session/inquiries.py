@@ -9,7 +9,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from orbit_sdk.worker.session.messages import Request, Requests
+from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.shared import server_frames, worker_frames
+from orbit_sdk.worker.session.messages import Request, Requests, members_of
 from orbit_sdk.worker.workflows.reconciling import Answer
 
 CALLS_MAX = 4  # Calls of reconcile functions run beside the worker's slots, so that busy slots do not delay them.
@@ -69,42 +71,35 @@ class Inquiries:
         frames = []
         while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()
-            ids = f',"task_id":"{inquiry.task["task_id"]}","inquiry_id":"{inquiry.inquiry_id}"'
-            # `register` remembers the request until its reply, and returns its JSON text with these members.
-            frames.append(self._requests.register(Request("answer", [inquiry]), ids + self._answers[inquiry].fields))
+            members = inquiry.task["task_id"], inquiry.inquiry_id, *self._answers[inquiry].members()
+            frames.append(self._requests.frame(worker_frames.Answer, *members, subjects=[inquiry]))
         has_room_for_call = not self._is_asking and len(self._slow_at) < CALLS_MAX
         if self.are_due and may_take and has_room_for_call and self._requests.has_room:
             self._is_asking = True
-            frames.append(self._requests.frame("inquire"))
+            frames.append(self._requests.frame(worker_frames.Inquire))
         return frames
 
-    def on_inquired(self, message: Mapping[str, Any], now: float) -> None:
+    def on_inquired(self, message: server_frames.Inquired, numbers: Numbers, now: float) -> None:
         """Take the inquiry in a reply to `inquire`. A reply without one means that no more are due."""
         self._is_asking = False
-        fields = message.get("inquiry")
-        if fields is None:
+        sent = message.inquiry
+        if sent is None:
             self.are_due = False
             return
-        inquiry = Inquiry(
-            inquiry_id=fields["inquiry_id"],
-            kind=fields["kind"],
-            task=fields["task"],
-            fencing_token=fields["fencing_token"],
-            attempt_id=fields.get("attempt_id", ""),
-            call=fields.get("call"),
-        )
+        task, call = members_of(sent.task, numbers), members_of(sent, numbers).get("call")
+        inquiry = Inquiry(sent.inquiry_id, sent.kind, task, sent.fencing_token, sent.attempt_id or "", call)
         self._slow_at[inquiry] = now + SLOW_SECONDS
         self.taken.append(inquiry)
 
-    def on_answered(self, inquiry: Inquiry, message: Mapping[str, Any]) -> None:
+    def on_answered(self, inquiry: Inquiry, message: server_frames.Answered) -> None:
         """Forget an answer that the server has acknowledged, and log its effect."""
         answer = self._answers.pop(inquiry)
         self._slow_at.pop(inquiry, None)
         task = {"handler": inquiry.task["handler"], "task_id": inquiry.task["task_id"]}
-        if message["status"] == "COMMITTED":
-            self._log_event("task_reconciled", **task, finding=answer.finding, state=message["state"])
-        elif message["status"] == "INVALID":
-            self._log_event("answer_refused", **task, code=message["code"], message=message["message"])
+        if message.status == "COMMITTED":
+            self._log_event("task_reconciled", **task, finding=answer.finding, state=message.state)
+        elif message.status == "INVALID":
+            self._log_event("answer_refused", **task, code=message.code, message=message.message)
 
     def on_request_failed(self, request: Request) -> None:
         """Let `frames` repeat an `inquire` or an `answer` that the server could not process."""

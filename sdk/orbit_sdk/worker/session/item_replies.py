@@ -8,16 +8,18 @@ An item's status ALREADY means that it was resent, and had been committed before
 has ended the lease.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
+from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.shared import server_frames as frames
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.session.attempt_events import result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.handler_control import HandlerControl, Host
 from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
-from orbit_sdk.worker.session.messages import ProtocolViolation, Request
+from orbit_sdk.worker.session.messages import ProtocolViolation, Request, members_of
 from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import Outgoing
 from orbit_sdk.worker.session.renewals import finish_after_progress
@@ -38,6 +40,7 @@ class ItemReplies:
         offers: Offers,
         outgoing: Outgoing,
         late: LateWork,
+        numbers: Numbers,
     ) -> None:
         self._host = host
         self._control = control
@@ -46,94 +49,97 @@ class ItemReplies:
         self._offers = offers
         self._outgoing = outgoing
         self._late = late
+        self._numbers = numbers
 
-    def receive(self, kind: str, request: Request, message: Mapping[str, Any], now: float) -> None:
-        """Handle a reply whose kind is in ITEM_HANDLERS. Raises ProtocolViolation if it does not match the request."""
-        items = message["items"]
-        handle = ITEM_HANDLERS[kind]
+    def receive(self, request: Request, message: frames.ItemsReply, now: float) -> None:
+        """Handle a reply that has items. Raises ProtocolViolation if it does not match the request."""
+        items = message.items
+        handle = _ITEM_HANDLERS[type(message)]
         if len(items) != len(request.subjects):
             raise ProtocolViolation(f"the reply has {len(items)} items, expected {len(request.subjects)}")
         for subject, item in zip(request.subjects, items, strict=True):
-            if item["attempt_id"] != subject.attempt_id:
-                raise ProtocolViolation(f"the reply is for {item['attempt_id']}, expected {subject.attempt_id}")
+            if item.attempt_id != subject.attempt_id:
+                raise ProtocolViolation(f"the reply is for {item.attempt_id}, expected {subject.attempt_id}")
             handle(self, subject, item, request.sent_at, now)
 
-    def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+    def _on_started(self, attempt: Attempt, item: frames.StartResult, sent_at: float, now: float) -> None:
         """Run the handler, or drop the attempt if the server has refused its start."""
         self._slots.start_acknowledged()
-        if item["status"] == "STARTED":
-            attempt.steps = item.get("steps", ())
+        if isinstance(item, frames.StartedItem):
+            attempt.steps = [self._recorded(step) for step in item.steps] if item.steps else ()
             self._control.run(attempt, now)
         else:
             self._slots.remove(attempt)
-            self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item["code"])
+            self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item.code)
 
-    def _on_released(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+    def _recorded(self, step: frames.OpenStep | frames.DoneStep) -> dict[str, Any]:
+        return {"state": step.__struct_config__.tag, **members_of(step, self._numbers)}
+
+    def _on_released(self, attempt: Attempt, item: frames.ReleaseResult, sent_at: float, now: float) -> None:
         """Forget an offer that the server had started. Any other offer was forgotten when its release was queued."""
         if attempt.phase is Phase.RELEASING:
             self._slots.remove(attempt)
 
-    def _on_renewed(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+    def _on_renewed(self, attempt: Attempt, item: frames.RenewResult, sent_at: float, now: float) -> None:
         """Extend the lease by the worker's clock, or give up the attempt if the server says that it is lost."""
         # This renewal may have carried the last progress, for which the attempt's `finish` was waiting.
         finish_after_progress(attempt, self._outgoing)
-        if item["status"] == "RENEWED":
+        if isinstance(item, frames.RenewedItem):
             attempt.lease_ends_at = max(attempt.lease_ends_at, self._leases.end_if_requested_at(attempt, sent_at))
-            if item.get("message"):
-                self._host.log_event("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
-            if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
+            if item.message:
+                self._host.log_event("progress_refused", attempt_id=attempt.attempt_id, message=item.message)
+            if item.cancel_requested and attempt.phase is Phase.RUNNING:
                 self._host.cancel(attempt, "REQUESTED")
             return
         if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
             return
         # The lease is lost. Stopping a Celery task that is not safe to repeat would leave its work half done, so the
         # server may answer `may_continue`. Otherwise `must_stop` tells the runtime to stop even such a task.
-        attempt.must_stop |= not item.get("may_continue", False)
+        attempt.must_stop |= not item.may_continue
         if attempt.phase is Phase.RUNNING and attempt.attempt_id in self._slots:
             self._control.lose_lease(attempt)
         # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
 
-    def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+    def _on_stepped(self, report: StepReport, item: frames.StepResult, sent_at: float, now: float) -> None:
         """Wake the handler that waits for a step report. It gets an exception if the step was not recorded."""
         self._late.steps.discard(report)  # It has been answered, so it is not resent as a late result.
         if not report.is_pending:  # No handler waits for it any more.
             return
         attempt = report.attempt
-        if item["status"] in ("RECORDED", "ALREADY"):
+        if isinstance(item, frames.RecordedItem):
             # The handler must know of a cancel before it wakes, or it would begin its next step.
-            if item.get("cancel_requested") and attempt.phase is Phase.RUNNING:
+            if item.cancel_requested and attempt.phase is Phase.RUNNING:
                 self._host.cancel(attempt, "REQUESTED")
             attempt.step_reports.remove(report)
             report.committed.set_result(None)
-        elif item["status"] == "INVALID":
+        elif isinstance(item, frames.InvalidItem):
             attempt.step_reports.remove(report)
-            report.committed.set_exception(Fail(item["code"], item["message"]))
+            report.committed.set_exception(Fail(item.code, item.message))
         else:  # The lease is lost.
             if attempt.attempt_id in self._slots:
                 self._control.lose_lease(attempt)
             attempt.fail_pending_steps()
 
-    def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+    def _on_finished(self, attempt: Attempt, item: frames.FinishResult, sent_at: float, now: float) -> None:
         """Forget an attempt whose result was committed or came too late, and start the successor in its slot.
 
         The *successor* is the attempt that takes over the slot. The `finish` has asked the server to start it, and the
         item's member `next` is the reply to that start.
         """
-        status = item["status"]
         if attempt in self._late.finishes:  # It had lost its lease before its handler ended.
-            self._on_late_finished(attempt, status)
+            self._on_late_finished(attempt, item)
             return
-        if attempt.successor is not None and "next" in item:
+        if attempt.successor is not None and not isinstance(item, frames.InvalidItem) and item.next is not None:
             successor, attempt.successor = attempt.successor, None
-            self._on_started(successor, item["next"], sent_at, now)
-        if status in ("COMMITTED", "ALREADY"):
+            self._on_started(successor, item.next, sent_at, now)
+        if isinstance(item, frames.CommittedItem):
             self._slots.remove(attempt)
-            event = result_event(attempt, str(item["state"]), now)
+            event = result_event(attempt, item.state, now)
             self._host.log_event(event.name, **event.fields)
             if self._offers.reserve is not None:
                 # The size of the reserve follows the rate of finishes.
                 self._offers.reserve.task_finished(now, reply_seconds=now - sent_at)
-        elif status == "LOST":
+        elif isinstance(item, frames.LostItem):
             self._control.discard(attempt, "result_discarded")
         else:
             self._on_report_rejected(attempt, item)
@@ -141,14 +147,14 @@ class ItemReplies:
             # The report was rejected permanently, so its successor was not started and needs a `start` of its own.
             self._outgoing.starts.append(attempt.successor)
 
-    def _on_late_finished(self, attempt: Attempt, status: str) -> None:
+    def _on_late_finished(self, attempt: Attempt, item: frames.FinishResult) -> None:
         """Log whether the result of an attempt that had lost its lease has resolved its task."""
         self._late.finishes.remove(attempt)
         if self._late.are_results_accepted:  # Otherwise `report_late` has already logged the result as discarded.
-            has_resolved = status in ("COMMITTED", "ALREADY") and not _reports_loss(attempt)
+            has_resolved = isinstance(item, frames.CommittedItem) and not _reports_loss(attempt)
             self._control.log_attempt("late_result" if has_resolved else "result_discarded", attempt)
 
-    def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
+    def _on_report_rejected(self, attempt: Attempt, item: frames.InvalidItem) -> None:
         """Replace a report that the server found invalid with the failure REPORT_REFUSED.
 
         In three cases, the worker sends nothing more and lets the lease expire:
@@ -162,7 +168,7 @@ class ItemReplies:
         if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
             self._control.discard(attempt, "left_to_its_lease")  # Report nothing more, and let the lease expire.
             return
-        code, reason = item["code"], item["message"]
+        code, reason = item.code, item.message
         self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
         attempt.report_rejected = True
         message = f"the report was refused: {code}: {reason}"[:_MESSAGE_LENGTH_MAX]
@@ -176,10 +182,10 @@ def _reports_loss(attempt: Attempt) -> bool:
 
 
 # For each reply that has items, the method that handles one item.
-ITEM_HANDLERS: dict[str, Callable[[ItemReplies, Any, Mapping[str, Any], float, float], None]] = {
-    "started": ItemReplies._on_started,
-    "renewed": ItemReplies._on_renewed,
-    "stepped": ItemReplies._on_stepped,
-    "finished": ItemReplies._on_finished,
-    "released": ItemReplies._on_released,
+_ITEM_HANDLERS: dict[type, Callable[[ItemReplies, Any, Any, float, float], None]] = {
+    frames.Started: ItemReplies._on_started,
+    frames.Renewed: ItemReplies._on_renewed,
+    frames.Stepped: ItemReplies._on_stepped,
+    frames.Finished: ItemReplies._on_finished,
+    frames.Released: ItemReplies._on_released,
 }

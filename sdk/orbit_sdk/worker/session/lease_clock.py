@@ -2,8 +2,6 @@
 
 import math
 import time
-from collections.abc import Mapping
-from typing import Any
 
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.worker.session.attempts import Attempt
@@ -30,9 +28,9 @@ class LeaseClock:
         self.lease_seconds = 30.0  # The server's `welcome` replaces this default.
         self._server_offset = math.inf  # An upper bound on the server's clock minus the worker's. Infinite until known.
 
-    def synchronize(self, message: Mapping[str, Any], requested_at: float) -> None:
+    def synchronize(self, server_time: str, requested_at: float) -> None:
         """Update the offset from a reply. The server read its clock after `requested_at`, so this is an upper bound."""
-        self._server_offset = parse_instant(message["server_time"]).timestamp() - requested_at
+        self._server_offset = parse_instant(server_time).timestamp() - requested_at
 
     def server_time(self, now: float) -> float:
         """Return the server's time at `now`, in seconds since the epoch."""

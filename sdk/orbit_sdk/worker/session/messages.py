@@ -1,20 +1,22 @@
-"""Encodes the messages that a worker sends, and tracks the requests that wait for a reply.
+"""Encodes and decodes the messages of a worker's connection, and tracks the requests that wait for a reply.
 
 `protocol.py` decides when each message is sent. A connection begins with `hello`, which `Profile` builds. Every later
 message is a request: `Requests` numbers it, returns its JSON text (the *frame*), and keeps it until the reply arrives.
 
-Most requests are batches, with one *item* for each attempt or step. The `…_item` functions at the end build the items
-as text. They start from an attempt's `lease_item`, the JSON object with its id and fencing token. `lease_item[:-1]`
-drops the closing brace, so that more members can follow.
+Most requests are batches, with one *item* for each attempt or step. The `…_item` functions at the end build them.
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
-from orbit_sdk.encoding.jsoncodec import encode_text
+import msgspec
+
+from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
+from orbit_sdk.shared import server_frames, worker_frames
 from orbit_sdk.shared.version import MIN_SERVER_VERSION, VERSION
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.handlers import Reconciler
@@ -28,20 +30,8 @@ _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 # cannot make results wait.
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
-_DROPPED_MAX = 1_000_000  # The cap on the count of dropped log lines in one item.
-_REPLY_TYPES = {
-    "start": "started",
-    "renew": "renewed",
-    "step": "stepped",
-    "finish": "finished",
-    "release": "released",
-    "log": "logged",
-    "heartbeat": "heartbeat_ack",
-    "resize": "resized",
-    "drain": "draining",
-    "inquire": "inquired",
-    "answer": "answered",
-}
+_SERVER_TYPES = {frame.__struct_config__.tag for frame in get_args(server_frames.ServerMessage)}
+_decode_frame: Callable[[str], server_frames.ServerMessage] = msgspec.json.Decoder(server_frames.ServerMessage).decode
 
 _Reported = TypeVar("_Reported", Attempt, StepReport)
 
@@ -77,42 +67,36 @@ class Profile:
         has_slot_for_every_offer = (
             self.capacity <= self.concurrency and self.max_starts is None and not self.replaces_children
         )
-        message = {
-            "type": "hello",
-            "protocol": 1,
-            "min_server_version": MIN_SERVER_VERSION,
-            "worker_name": self.worker_name,
-            "capacity": capacity,
-            "queues": list(self.queue_ids),
-            "handlers": self._handler_items(),
-            "resource_keys": self.resource_keys,
-            "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),  # Urgent tasks keep a slot.
-            "sdk": f"orbit-sdk/{VERSION} python{application}",
-            "start_on_offer": may_start and has_slot_for_every_offer,
-            "logs": True,
-            "steps": True,
-            "inquiries": True,
-            "late_results": self.late_results,
-        }
-        if session_id is not None:
-            message["session_id"] = session_id
-        return encode_text(message)
+        message = worker_frames.Hello(
+            protocol=worker_frames.PROTOCOL_VERSION,
+            min_server_version=MIN_SERVER_VERSION,
+            worker_name=self.worker_name,
+            capacity=capacity,
+            queues=tuple(self.queue_ids),
+            handlers=self._declared_handlers(),
+            resource_keys=self.resource_keys,
+            normal_reserved_slots=min(self.normal_reserved_slots, capacity - 1),  # Urgent tasks keep a slot.
+            sdk=f"orbit-sdk/{VERSION} python{application}",
+            start_on_offer=may_start and has_slot_for_every_offer,
+            logs=True,
+            steps=True,
+            inquiries=True,
+            late_results=self.late_results,
+            session_id=session_id,
+        )
+        return worker_frames.encode(message).decode()
 
-    def _handler_items(self) -> list[dict[str, Any]]:
-        """Return the member `handlers` of `hello`."""
+    def _declared_handlers(self) -> tuple[worker_frames.DeclaredHandler, ...]:
         handlers = list(self.handlers)
         # The built-in flow handler runs chains, groups and chords. It is left out if the worker's own handlers already
         # fill the list.
         flow_handler = (FLOW_HANDLER, FLOW_VERSION)
         if len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
             handlers.append(flow_handler)
-        items = []
-        for name, version in handlers:
-            item: dict[str, Any] = {"handler": name, "handler_version": version}
-            if (name, version) in self.reconcilers:
-                item |= self.reconcilers[name, version].declaration
-            items.append(item)
-        return items
+        declared: dict[tuple[str, str], Mapping[str, Any]] = {
+            handler: reconciler.declaration for handler, reconciler in self.reconcilers.items()
+        }
+        return tuple(worker_frames.DeclaredHandler(*handler, **declared.get(handler, {})) for handler in handlers)
 
 
 @dataclass(slots=True)
@@ -156,13 +140,14 @@ class Requests:
         renewals = sum(request.kind == "renew" for request in self._in_flight.values())
         return self.has_room_for("renew") and renewals < _IN_FLIGHT_MAX // 3
 
-    def acknowledge(self, kind: str, seq: int) -> Request:
+    def acknowledge(self, reply: server_frames.Reply | server_frames.NodeError, seq: int) -> Request:
         """Remove and return the request that a reply belongs to. Raises ProtocolViolation."""
         request = self._in_flight.pop(seq, None)
         if request is None:
             raise ProtocolViolation(f"a reply to the unknown request {seq!r}")
         self._bytes_in_flight[request.kind] -= request.size
-        if kind not in ("error", _REPLY_TYPES[request.kind]):
+        kind = reply.__struct_config__.tag
+        if kind not in ("error", server_frames.REPLY_TYPES[request.kind]):
             raise ProtocolViolation(f"{kind} is not a valid reply to {request.kind}")
         return request
 
@@ -172,78 +157,99 @@ class Requests:
         self._bytes_in_flight.clear()
 
     def frame(
-        self, kind: str, subjects: Sequence[Any] = (), items: Iterable[str] | None = None, *, sent_at: float = 0.0
+        self,
+        declaration: type[worker_frames.Request],
+        *members: Any,
+        subjects: Sequence[Any] = (),
+        sent_at: float = 0.0,
     ) -> str:
-        """Register a request and return its frame.
+        """Register a request, and return its frame. `members` are those that follow its `seq`.
 
-        `items` are the JSON texts of a batch, or None for a message that is no batch. `subjects` are the attempts or
-        step reports that the items are about. They can be left out if the items of the reply are ignored.
+        `subjects` are the attempts or step reports that its items are about. They can be left out if the items of the
+        reply are ignored.
         """
-        fields = "" if items is None else f',"items":[{",".join(items)}]'
-        return self.register(Request(kind, subjects, sent_at), fields)
+        self._seq += 1
+        encoded = worker_frames.encode(declaration(self._seq, *members))
+        request = self._in_flight[self._seq] = Request(declaration.__name__.lower(), subjects, sent_at, len(encoded))
+        self._bytes_in_flight[request.kind] += request.size
+        return encoded.decode()
 
     def batch(
-        self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str], *, sent_at: float = 0.0
+        self,
+        declaration: type[worker_frames.Request],
+        queue: deque[_Reported],
+        item_of: Callable[[_Reported], worker_frames.HeldItem],
+        *,
+        sent_at: float = 0.0,
     ) -> str:
-        """Remove as many subjects from `queue` as fit into one frame, and return that frame. `item_of` encodes one."""
+        """Remove as many subjects from `queue` as fit into one frame, and return that frame."""
         subjects: list[_Reported] = []
-        items: list[str] = []
+        items: list[msgspec.Raw] = []
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES
         while queue and len(subjects) < MESSAGE_ITEMS_MAX:
-            item = item_of(queue[0])
-            size = byte_length(item) + 1  # with its comma
+            item = worker_frames.encode(item_of(queue[0]))
+            size = len(item) + 1  # with its comma
             if size > bytes_left and subjects:  # The first item is sent whatever its size.
                 break
             bytes_left -= size
             subjects.append(queue.popleft())
-            items.append(item)
-        return self.frame(kind, subjects, items, sent_at=sent_at)
-
-    def resize(self, capacity: int, reserve: int) -> str:
-        """Register a request that changes the worker's capacity, and return its frame."""
-        reserve_field = f',"reserve":{reserve}' if reserve else ""
-        return self.register(Request("resize", ()), f',"capacity":{capacity}{reserve_field}')
-
-    def register(self, request: Request, fields: str) -> str:
-        """Return the frame of a request. `fields` are its other members, each with a leading comma."""
-        self._seq += 1
-        self._in_flight[self._seq] = request
-        request.size = byte_length(fields)
-        self._bytes_in_flight[request.kind] += request.size
-        return f'{{"type":"{request.kind}","seq":{self._seq}{fields}}}'
+            items.append(msgspec.Raw(item))
+        return self.frame(declaration, items, subjects=subjects, sent_at=sent_at)
 
 
-def byte_length(text: str) -> int:
-    """Return the text's length in UTF-8, without encoding it if it is ASCII."""
-    return len(text) if text.isascii() else len(text.encode())
+def read_frame(text: str) -> server_frames.ServerMessage | str:
+    """Return the server's message, or the type of a newer server's notification. Raises ProtocolViolation."""
+    try:
+        return _decode_frame(text)
+    except (msgspec.DecodeError, RecursionError) as error:
+        with suppress(msgspec.DecodeError, RecursionError):
+            head = msgspec.json.decode(text, type=_Head)
+            if head.type not in _SERVER_TYPES and head.re is None:
+                return head.type
+        raise ProtocolViolation(f"invalid orbit.worker.v1 message: {error}") from error
 
 
-def finish_item(attempt: Attempt) -> str:
+class _Head(msgspec.Struct):
+    type: str
+    re: int | None = None
+
+
+def members_of(part: msgspec.Struct, numbers: Numbers) -> dict[str, Any]:
+    """Return the members that a part of a frame has, with the users' JSON decoded without changing a number."""
+    members = {name: value for name, value in msgspec.structs.asdict(part).items() if value is not None}
+    for name in ("payload", "result", "call"):
+        if name in members:
+            members[name] = decode(bytes(members[name]), numbers=numbers)
+    return members
+
+
+def start_item(attempt: Attempt) -> worker_frames.HeldItem:
+    return worker_frames.HeldItem(attempt.attempt_id, attempt.fencing_token)
+
+
+def finish_item(attempt: Attempt) -> worker_frames.FinishItem:
     """Return an item of `finish`. It also starts the attempt's successor, which takes over the slot, if it has one."""
     assert attempt.report is not None  # noqa: S101 (set before it is queued)
     item = attempt.report.item(attempt.attempt_id, attempt.fencing_token)
-    return item if attempt.successor is None else f'{item[:-1]},"next":{attempt.successor.lease_item}}}'
+    if attempt.successor is not None:
+        item.next = start_item(attempt.successor)
+    return item
 
 
-def release_item(attempt: Attempt) -> str:
+def release_item(attempt: Attempt) -> worker_frames.ReleaseItem:
     """Return an item of `release`. If the server has started the attempt, it says that the handler never ran."""
-    if attempt.phase is Phase.RELEASING:
-        return f'{attempt.lease_item[:-1]},"unstarted":true}}'
-    return attempt.lease_item
+    return worker_frames.ReleaseItem(attempt.attempt_id, attempt.fencing_token, attempt.phase is Phase.RELEASING)
 
 
-def log_item(attempt: Attempt) -> str:
+def log_item(attempt: Attempt) -> worker_frames.LogItem:
     """Remove the attempt's unsent log lines, and return them as an item of `log`."""
     unsent, attempt.log = attempt.log or LogBuffer(), None
-    dropped = f',"dropped":{min(unsent.dropped, _DROPPED_MAX)}' if unsent.dropped else ""
-    return f'{attempt.lease_item[:-1]},"text":{encode_text(unsent.text)}{dropped}}}'
+    dropped = min(unsent.dropped, worker_frames.LOG_LINES_DROPPED_MAX)
+    return worker_frames.LogItem(attempt.attempt_id, attempt.fencing_token, unsent.text, dropped)
 
 
-def renewal_item(attempt: Attempt) -> str:
+def renewal_item(attempt: Attempt) -> worker_frames.RenewItem:
     """Remove the attempt's unsent progress, if any, and return an item of `renew`."""
-    if attempt.progress is None:
-        return attempt.lease_item
-    percent, message = attempt.progress
-    attempt.progress = None
-    text = "" if message is None else f',"message":{encode_text(message)}'
-    return f'{attempt.lease_item[:-1]},"progress":{{"percent":{percent}{text}}}}}'
+    unsent, attempt.progress = attempt.progress, None
+    progress = None if unsent is None else worker_frames.Progress(*unsent)
+    return worker_frames.RenewItem(attempt.attempt_id, attempt.fencing_token, progress)

@@ -11,8 +11,9 @@ from itertools import islice, takewhile
 from typing import TypeVar
 
 from orbit_sdk.limits import MESSAGE_ITEMS_MAX
+from orbit_sdk.shared.worker_frames import Drain, Finish, Log, Release, Start, Step
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
-from orbit_sdk.worker.session.messages import WINDOW_BYTES, Requests, finish_item, log_item, release_item
+from orbit_sdk.worker.session.messages import WINDOW_BYTES, Requests, finish_item, log_item, release_item, start_item
 
 T = TypeVar("T")
 
@@ -39,13 +40,13 @@ class Outgoing:
         frames = []
         while self.starts and self._requests.has_room:
             # `batch` removes as many items from the queue as fit into one message, and returns that message.
-            frames.append(self._requests.batch("start", self.starts, lambda attempt: attempt.lease_item))
+            frames.append(self._requests.batch(Start, self.starts, start_item))
         return frames
 
     def step_frames(self) -> list[str]:
         frames = []
         while self.steps and self._requests.has_room_for("step"):
-            frames.append(self._requests.batch("step", self.steps, StepReport.item))
+            frames.append(self._requests.batch(Step, self.steps, StepReport.item))
         return frames
 
     def finish_frames(self, now: float) -> list[str]:
@@ -58,7 +59,7 @@ class Outgoing:
         sendable_count = len(sendable)
         frames = []
         while sendable and self._requests.has_room_for("finish"):
-            frames.append(self._requests.batch("finish", sendable, finish_item, sent_at=now))
+            frames.append(self._requests.batch(Finish, sendable, finish_item, sent_at=now))
 
         # `batch` has removed the sent attempts only from the copy.
         sent_count = sendable_count - len(sendable)
@@ -88,14 +89,14 @@ class Outgoing:
     def release_frames(self) -> list[str]:
         frames = []
         while self.releases and self._requests.has_room:
-            frames.append(self._requests.batch("release", self.releases, release_item))
+            frames.append(self._requests.batch(Release, self.releases, release_item))
         return frames
 
     def drain_frames(self) -> list[str]:
         if not self.is_drain_due or not self._requests.has_room:
             return []
         self.is_drain_due = False
-        return [self._requests.frame("drain")]
+        return [self._requests.frame(Drain)]
 
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
         """Return `log` messages. A running attempt's lines are sent once a second, and a finished attempt's at once.
@@ -112,7 +113,7 @@ class Outgoing:
                 break
             if server_accepts_logs:
                 # The request has no subjects, because the items of its reply are ignored.
-                frames.append(self._requests.frame("log", subjects=(), items=items))
+                frames.append(self._requests.frame(Log, items))
         return frames
 
     def _begin_log_round_if_due(self, now: float) -> None:

@@ -26,12 +26,11 @@ A handler is cancelled if its lease ends first, which the worker can notice in t
 
 import enum
 from collections import deque
-from collections.abc import Mapping
-from typing import Any
 
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.server_age import suggests_older_server
 from orbit_sdk.limits import FRAME_BYTES_MAX
+from orbit_sdk.shared import server_frames, worker_frames
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import LogBuffer
@@ -41,10 +40,10 @@ from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, C
 from orbit_sdk.worker.session.handler_control import HandlerControl
 from orbit_sdk.worker.session.handler_control import Host as Host
 from orbit_sdk.worker.session.inquiries import Inquiries
-from orbit_sdk.worker.session.item_replies import ITEM_HANDLERS, ItemReplies
+from orbit_sdk.worker.session.item_replies import ItemReplies
 from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
-from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests
+from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests, members_of, read_frame
 from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import Outgoing
 from orbit_sdk.worker.session.renewals import PROGRESS_SECONDS as PROGRESS_SECONDS
@@ -95,7 +94,7 @@ class WorkerProtocol:
         self.offers = Offers(self.slots, self._outgoing, self.leases, self._control.run)
         self._renewals = Renewals(self.slots, self.leases, self._late, self._outgoing, self._requests)
         self._item_replies = ItemReplies(
-            host, self._control, self.slots, self.leases, self.offers, self._outgoing, self._late
+            host, self._control, self.slots, self.leases, self.offers, self._outgoing, self._late, numbers
         )
 
     @property
@@ -169,7 +168,7 @@ class WorkerProtocol:
         if now < self.connection.next_heartbeat_at:
             return []
         self.connection.next_heartbeat_at = now + HEARTBEAT_SECONDS
-        return [self._requests.frame("heartbeat", sent_at=now)]
+        return [self._requests.frame(worker_frames.Heartbeat, sent_at=now)]
 
     def _resize_frames(self) -> list[str]:
         """Return a `resize` if the capacity or the reserve differs from what the server was last told."""
@@ -180,7 +179,7 @@ class WorkerProtocol:
         if is_announced or not self._requests.has_room:
             return []
         connection.announced_capacity, connection.announced_reserve = capacity, reserve
-        return [self._requests.resize(capacity, reserve)]
+        return [self._requests.frame(worker_frames.Resize, capacity, reserve)]
 
     @property
     def _wants_no_offers(self) -> bool:
@@ -201,30 +200,30 @@ class WorkerProtocol:
     def receive(self, text: str, now: float) -> None:
         """Handle one frame. Raises ProtocolViolation."""
         self.connection.last_received_at = now
+        message = read_frame(text)
         try:
-            message = decode(text, numbers=self._numbers)
-            kind = message["type"]
-            if kind == "offer":
+            if isinstance(message, server_frames.Offer):
                 self._on_offer(message, now)
-            elif "re" in message:  # `re` is the sequence number of the request that this message answers.
-                self._on_reply(kind, message, now)
+            elif isinstance(message, server_frames.Reply):
+                self._on_reply(message, now)
             else:
-                self._on_notification(kind, message, now)
-        except (InvalidJson, KeyError, TypeError, AttributeError) as error:
+                self._on_notification(message, now)
+        except InvalidJson as error:  # in a payload or a step's result
             raise ProtocolViolation(f"invalid orbit.worker.v1 message: {error!r}") from error
 
-    def _on_offer(self, message: Mapping[str, Any], now: float) -> None:
+    def _on_offer(self, message: server_frames.Offer, now: float) -> None:
         """Take an offer. It is a reservation that the worker must start, unless the server has `started` it."""
-        attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"], offered_at=now)
+        task = members_of(message.task, self._numbers)
+        attempt = Attempt(message.attempt_id, message.fencing_token, task, offered_at=now)
         self._greatest_offered_id = max(self._greatest_offered_id, attempt.attempt_id)
         if self.offers.reserve is not None:
             # A task that uses a permit would keep other tasks waiting while it sat in the reserve.
-            is_limited = "resource_key" in attempt.task or message.get("limited", False)
+            is_limited = "resource_key" in attempt.task or bool(message.limited)
             self.offers.reserve.task_offered(now, is_limited=is_limited)
         is_draining = self.draining or self.connection.state is ConnectionState.NODE_DRAINING
-        if "started" in message:
+        if message.started is not None:
             self.leases.begin(attempt, now)
-            attempt.lease_ends_at = self.leases.end_if_offered(attempt, message["started"]["lease_until"])
+            attempt.lease_ends_at = self.leases.end_if_offered(attempt, message.started.lease_until)
             self._on_started_offer(attempt, now, may_wait=not is_draining and not self.paused)
         elif self.connection.follows_drain:
             # No `drain` is sent on this connection, so the server would not take the offer back by itself.
@@ -253,47 +252,54 @@ class WorkerProtocol:
         if is_held or not may_wait:
             self.offers.release([attempt])
 
-    def _on_notification(self, kind: str, message: Mapping[str, Any], now: float) -> None:
-        """Handle a message that is neither an offer nor a reply."""
-        if kind == "cancel":
-            self._on_cancel(message)
-        elif kind == "revoke":
-            self._on_revoke(message)
-        elif kind == "welcome":
-            self._on_welcome(message, now)
-        elif kind == "drain":
-            self._on_node_drain()
-        elif kind == "drained":
-            self.state = State.DRAINED
-        elif kind == "inquiries_due":
-            self.inquiries.are_due = True
-        elif kind == "error" and not self.connection.is_established and suggests_older_server(message["message"]):
-            self.connection.is_server_too_old = True
-        elif kind == "error":
-            self._host.log_event("error", code=message["code"], message=message["message"])
-        else:
-            self._host.log_event("unknown_message", kind=kind)  # A newer server sent it, and expects no reply.
+    def _on_notification(self, message: server_frames.ServerMessage | str, now: float) -> None:
+        """Handle a message that is neither an offer nor a regular reply."""
+        match message:
+            case server_frames.Cancel():
+                self._on_cancel(message)
+            case server_frames.Revoke():
+                self._on_revoke(message)
+            case server_frames.Welcome():
+                self._on_welcome(message, now)
+            case server_frames.NodeDrain():
+                self._on_node_drain()
+            case server_frames.Drained():
+                self.state = State.DRAINED
+            case server_frames.InquiriesDue():
+                self.inquiries.are_due = True
+            case server_frames.NodeError():
+                self._on_error(message, now)
+            case _:
+                self._host.log_event("unknown_message", kind=message)  # A newer server sent it, and expects no reply.
 
-    def _on_cancel(self, message: Mapping[str, Any]) -> None:
+    def _on_error(self, message: server_frames.NodeError, now: float) -> None:
+        if message.re is not None:
+            self._on_request_failed(self._requests.acknowledge(message, message.re), message, now)
+        elif not self.connection.is_established and suggests_older_server(message.message):
+            self.connection.is_server_too_old = True
+        else:
+            self._host.log_event("error", code=message.code, message=message.message)
+
+    def _on_cancel(self, message: server_frames.Cancel) -> None:
         """Cancel an attempt's handler, now or as soon as it starts. An attempt that waits for a slot is released."""
-        attempt = self.slots.get(message["attempt_id"])
+        attempt = self.slots.get(message.attempt_id)
         if attempt is None:
             return
-        attempt.has_timed_out |= message["reason"] == "ATTEMPT_TIMEOUT"
+        attempt.has_timed_out |= message.reason == "ATTEMPT_TIMEOUT"
         if attempt.phase is Phase.RUNNING:
-            self._host.cancel(attempt, str(message["reason"]))
+            self._host.cancel(attempt, message.reason)
         elif attempt.phase is Phase.STARTED_AHEAD:
             self.offers.release([attempt])
         elif attempt.phase is Phase.STARTING:
-            attempt.pending_cancel_reason = str(message["reason"])  # It arrived before the reply to `start`.
+            attempt.pending_cancel_reason = message.reason  # It arrived before the reply to `start`.
 
-    def _on_revoke(self, message: Mapping[str, Any]) -> None:
+    def _on_revoke(self, message: server_frames.Revoke) -> None:
         """Drop an offer that the server has taken back."""
-        attempt = self.slots.get(message["attempt_id"])
+        attempt = self.slots.get(message.attempt_id)
         # If `start` was already sent, its reply says whether the start or the revocation committed first.
         if attempt is not None and attempt.phase is Phase.OFFERED:
             self.slots.remove(attempt)
-            self._host.log_event("revoked", attempt_id=attempt.attempt_id, reason=message["reason"])
+            self._host.log_event("revoked", attempt_id=attempt.attempt_id, reason=message.reason)
 
     def _on_node_drain(self) -> None:
         """Release the waiting offers, because the server is shutting down. Running attempts continue."""
@@ -303,30 +309,30 @@ class WorkerProtocol:
         self.offers.release(self.slots.offers())
         self._host.log_event("node_drains", node=self.node_id, running=self.slots.running)
 
-    def _on_welcome(self, message: Mapping[str, Any], now: float) -> None:
+    def _on_welcome(self, message: server_frames.Welcome, now: float) -> None:
         """Apply the server's settings, open the connection, and queue whatever the session must resend."""
-        self.leases.synchronize(message, self.connection.hello_sent_at)
-        self.session_id = str(message["session_id"])
-        self.node_id = str(message["node_id"])
-        self.leases.lease_seconds = message["lease_ms"] / 1000
-        self.slots.policy = Policy(message["namespace_policy"])
-        self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, int(message["max_message_bytes"]))
-        self.connection.accepts_logs = "log_bytes_max" in message
+        self.leases.synchronize(message.server_time, self.connection.hello_sent_at)
+        self.session_id = message.session_id
+        self.node_id = message.node_id
+        self.leases.lease_seconds = message.lease_ms / 1000
+        self.slots.policy = Policy(message.namespace_policy)
+        self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, message.max_message_bytes)
+        self.connection.accepts_logs = message.log_bytes_max is not None
         # Only the policy AGED allows a reserve. Under STRICT, its tasks could delay a more urgent one.
         if self.profile.keeps_reserve and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
         # The session's attempts, as the server sees them.
-        server_attempts = {item["attempt_id"]: item for item in message["held"]}
+        server_attempts = {item.attempt_id: item for item in message.held}
         self._host.log_event(
             "connected",
             node=self.node_id,
             session=self.session_id,
-            resumed=message["resumed"],
+            resumed=message.resumed,
             held=len(server_attempts),
         )
-        if "api_refusal" in message:
-            self._host.log_event("api_refused", reason=message["api_refusal"])
+        if message.api_refusal is not None:
+            self._host.log_event("api_refused", reason=message.api_refusal)
         resumption = Resumption(self._host, self.slots, self._outgoing, self._late, is_draining=self.draining)
         resumption.resume(server_attempts, self._greatest_offered_id, now)
         self._renewals.next_scan_at = now  # Renew the leases at once.
@@ -334,27 +340,24 @@ class WorkerProtocol:
 
     # -- Receiving replies
 
-    def _on_reply(self, kind: str, message: Mapping[str, Any], now: float) -> None:
+    def _on_reply(self, message: server_frames.Reply, now: float) -> None:
         """Match a reply with its request, and pass it to the part that sent the request."""
-        request = self._requests.acknowledge(kind, message["re"])
-        if kind == "error":
-            self._on_request_failed(request, message, now)
-            return
+        request = self._requests.acknowledge(message, message.re)
         self.connection.consecutive_errors = 0
-        if kind in ITEM_HANDLERS:
-            self._item_replies.receive(kind, request, message, now)
-        elif kind == "inquired":
-            self.inquiries.on_inquired(message, now)
-        elif kind == "answered":
+        if isinstance(message, server_frames.ItemsReply):
+            self._item_replies.receive(request, message, now)
+        elif isinstance(message, server_frames.Inquired):
+            self.inquiries.on_inquired(message, self._numbers, now)
+        elif isinstance(message, server_frames.Answered):
             self.inquiries.on_answered(request.subjects[0], message)
-        elif kind == "heartbeat_ack":
-            self.leases.synchronize(message, request.sent_at)
-        elif kind == "draining" and self.state is State.DRAINING:
+        elif isinstance(message, server_frames.HeartbeatAck):
+            self.leases.synchronize(message.server_time, request.sent_at)
+        elif isinstance(message, server_frames.Draining) and self.state is State.DRAINING:
             self.state = State.DRAIN_ACKNOWLEDGED
 
-    def _on_request_failed(self, request: Request, message: Mapping[str, Any], now: float) -> None:
+    def _on_request_failed(self, request: Request, message: server_frames.NodeError, now: float) -> None:
         """Retry a request after a backoff. The server could not process it, but keeps the connection open."""
-        self._host.log_event("error", code=message["code"], message=message["message"], about=request.kind)
+        self._host.log_event("error", code=message.code, message=message.message, about=request.kind)
         self.connection.back_off(now)
         if request.kind == "start":
             self._outgoing.starts.extend(request.subjects)
@@ -499,13 +502,13 @@ class WorkerProtocol:
             return []
         report = lost("DRAIN_EXPIRED", "the task was still running when its worker shut down")
         requests = Requests()
-        messages = [self.profile.hello(1, self.session_id, may_start=False), requests.frame("drain")]
+        messages = [self.profile.hello(1, self.session_id, may_start=False), requests.frame(worker_frames.Drain)]
 
-        def item_of(attempt: Attempt) -> str:
+        def item_of(attempt: Attempt) -> worker_frames.FinishItem:
             return report.item(attempt.attempt_id, attempt.fencing_token)
 
         while running:
-            messages.append(requests.batch("finish", running, item_of))
+            messages.append(requests.batch(worker_frames.Finish, running, item_of))
         return messages
 
     def pause(self, paused: bool) -> None:

@@ -8,6 +8,7 @@ only learns from them that the handlers have not ended.
 
 from collections import deque
 
+from orbit_sdk.shared.worker_frames import Renew
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
@@ -69,7 +70,7 @@ class Renewals:
             # to a renewal can tell the worker that it must stop after all. So it is renewed again at the next scan.
             is_polling = attempt.lost and attempt.is_awaited
             attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
-        return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)
+        return self._requests.frame(Renew, list(map(renewal_item, attempts)), subjects=attempts, sent_at=now)
 
 
 def finish_after_progress(attempt: Attempt, outgoing: Outgoing) -> None:

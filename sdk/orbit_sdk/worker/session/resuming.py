@@ -13,8 +13,8 @@ The phase of an attempt says what may need resending:
 """
 
 from collections.abc import Mapping
-from typing import Any
 
+from orbit_sdk.shared.server_frames import HeldAttempt
 from orbit_sdk.worker.session.attempts import Attempt, Phase
 from orbit_sdk.worker.session.handler_control import Host
 from orbit_sdk.worker.session.late import LateWork
@@ -32,7 +32,7 @@ class Resumption:
         self._late = late
         self._is_draining = is_draining
 
-    def resume(self, server_attempts: Mapping[str, Mapping[str, Any]], greatest_offered_id: str, now: float) -> None:
+    def resume(self, server_attempts: Mapping[str, HeldAttempt], greatest_offered_id: str, now: float) -> None:
         """Compare the worker's attempts with the server's, and queue what must be resent.
 
         `server_attempts` are the items of `held`, by attempt id. `greatest_offered_id` is that of the latest offer that
@@ -76,18 +76,18 @@ class Resumption:
             attempt.finish_awaits_progress = False  # Otherwise, sending the last progress would repeat the `finish`.
             self._outgoing.finishes.append(attempt)
 
-    def _give_up_unknown_attempt(self, item: Mapping[str, Any], *, was_never_received: bool) -> None:
+    def _give_up_unknown_attempt(self, item: HeldAttempt, *, was_never_received: bool) -> None:
         """Release an attempt that only the server lists, unless its handler may have run."""
-        attempt_id = item["attempt_id"]
-        if item["state"] == "RESERVED":
+        attempt_id = item.attempt_id
+        if item.state == "RESERVED":
             # The task is unknown here, hence `{}`. A release needs only the id and the token.
-            self._outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
+            self._outgoing.releases.append(Attempt(attempt_id, item.fencing_token, {}))
         elif was_never_received:
             # The server started it with an offer that never arrived, so no handler has run. It is released, because
             # letting its lease expire would use up one of the task's attempts.
-            undelivered = Attempt(attempt_id, item["fencing_token"], {}, phase=Phase.RELEASING)
+            undelivered = Attempt(attempt_id, item.fencing_token, {}, phase=Phase.RELEASING)
             self._slots.add(undelivered)
             self._outgoing.releases.append(undelivered)
         else:
             # This session started the attempt, and it may still be running. Its lease is left to expire.
-            self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])
+            self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item.task_id)

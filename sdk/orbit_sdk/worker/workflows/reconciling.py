@@ -11,8 +11,11 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
+from msgspec import Raw
+
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.worker_frames import ErrorReport, raw
 from orbit_sdk.worker.outcomes import Report
 
 # The default and the maximum of `reconcile_after`: the time that must pass after an interruption before NotDone counts.
@@ -64,12 +67,9 @@ class Answer:
     result: str | None = None
     error: Report | None = None
 
-    @property
-    def fields(self) -> str:
-        """This answer as JSON members of the message `answer`, each with a leading comma."""
-        result = "" if self.result is None else f',"result":{self.result}'
-        error = "" if self.error is None else self.error.error_field
-        return f',"finding":"{self.finding}"{result}{error}'
+    def members(self) -> tuple[str, Raw | None, ErrorReport | None]:
+        """Return the members `finding`, `result` and `error` of the message `answer`."""
+        return self.finding.value, raw(self.result), None if self.error is None else self.error.error_report
 
 
 def checked_after_ms(after: object) -> int:

@@ -293,8 +293,9 @@ class Attempt(models.Model):
     error = LongTextField(null=True, db_comment="the reported error, as JSON")
     late_report = LongTextField(null=True, db_comment="a report that arrived too late, kept as evidence")
     late_report_at = InstantField(null=True, db_comment="when the late report arrived")
-    runs_until = InstantField(
-        null=True, db_comment="a lost attempt counts as running until then; equals started_at once it has stopped"
+    runs_until = InstantField(null=True, db_comment="a lost attempt counts as running until then")
+    has_ended = models.BooleanField(
+        null=True, db_comment="true if its worker has reported an end without an outcome, otherwise NULL"
     )
     stopped_at = InstantField(null=True, db_comment="when its worker reported that a shutdown had ended its code")
     snoozed_until = InstantField(null=True, db_comment="when the task asked to run again; NULL: it did not snooze")
@@ -313,6 +314,7 @@ class Attempt(models.Model):
             at_least("attempt_number_positive", "number", 1),
             at_least("attempt_fencing_token_positive", "fencing_token", 1),
             exactly_when("attempt_finished_at_iff_over", "finished_at", condition=~Q(state=AttemptState.RUNNING)),
+            check("attempt_has_ended_true_or_null", Q(has_ended=None) | Q(has_ended=True)),
             in_range("attempt_progress_in_range", "progress_percent", 0, 100, null=True),
             exactly_when("attempt_late_report_has_time", "late_report_at", condition=Q(late_report__isnull=False)),
         ]

@@ -89,7 +89,7 @@ class AttemptAdmin(_TaskRecordAdmin):
     search_fields = ("=attempt_id", "=task_id", "=worker_name", "=session_id")
     search_help_text = _("Attempt ID, task ID, worker name or session ID")
     unindexed_search = ("=worker_name", "=session_id")
-    hidden_fields = ("report_digest", "runs_until")
+    hidden_fields = ("report_digest", "runs_until", "has_ended")
     payload_fields = ("result", "error", "late_report", "progress_message")
 
     worker = columns.text_column("worker_name", _("Worker name"))

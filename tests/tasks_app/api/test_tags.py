@@ -2,15 +2,17 @@
 
 import json
 from dataclasses import replace
+from importlib import import_module
 
 import pytest
+from django.apps import apps
 from django.db import connection
 
 from tasks_app.domain.tasks.cancels.standing_cancels import Criteria
 from tasks_app.domain.tasks.queries import id_search, task_lists
 from tasks_app.domain.tasks.queries.task_filters import TaskFilter
 from tasks_app.domain.tasks.submission import submission
-from tasks_app.models import Task, TaskTag
+from tasks_app.models import StandingCancel, Task, TaskTag
 from tasks_app.shared import tag_index
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, statements, work_of
@@ -180,7 +182,12 @@ def test_ready_tasks_of_a_tag_add_no_work_for_its_running_ones(tenant, monkeypat
     assert_not_more(work_of_list(tenant, [running], states=[TaskState.RUNNING]), few)
 
 
-def test_a_standing_cancel_that_1_10_0_stored_keeps_its_tag():
-    stored = json.dumps({"handler": "h", "fairness_key": ["key", "a"]})
+def test_a_standing_cancel_that_1_10_0_stored_keeps_its_tag(tenant):
+    columns = {"namespace_id": tenant.namespace_id, "enqueued_before": 1, "actor_kind": "USER", "actor": "ana"}
+    old = json.dumps({"handler": "h", "fairness_key": ["key", "a"]})
+    StandingCancel.objects.create(cancel_id="c" * 32, criteria=old, **columns)
 
+    import_module("tasks_app.migrations.0070_fill_attempt_ends_and_tags").split_tags(apps, connection.schema_editor())
+
+    stored = StandingCancel.objects.get().criteria
     assert Criteria.decode(stored) == Criteria(handler="h", fairness_key="key", tag="a")

@@ -148,6 +148,7 @@ BROKEN: dict[str, list[Row]] = {
     "attempt_fencing_token_positive": [{"fencing_token": 0}],
     "attempt_finished_at_iff_over": [{"finished_at": AT}, {"state": "LOST"}],
     "attempt_progress_in_range": [{"progress_percent": -1}, {"progress_percent": 101}],
+    "attempt_has_ended_true_or_null": [{"has_ended": False}],
     "attempt_late_report_has_time": [{"late_report": "{}"}, {"late_report_at": AT}],
     "idempotency_record_has_receipt_or_selection": [
         {"task_id": None},

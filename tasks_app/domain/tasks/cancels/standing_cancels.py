@@ -54,10 +54,7 @@ class Criteria(NamedTuple):
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        members = json.loads(text)
-        if isinstance(members.get("fairness_key"), list):  # 1.9.0 and 1.10.0 stored a tag in a pair with this key.
-            members["fairness_key"], members["tag"] = members["fairness_key"]
-        return cls(**members)
+        return cls(**json.loads(text))
 
 
 class Order(NamedTuple):

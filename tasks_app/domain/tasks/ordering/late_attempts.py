@@ -75,11 +75,8 @@ def _follows_late_attempts(task: TaskRow) -> bool:
 
 
 def ended_statement(attempt_id: str) -> Query:
-    """Returns the statement that marks an attempt as ended without an outcome. A delayed renewal cannot undo it.
-
-    The mark is a `runs_until` that equals `started_at`.
-    """
-    return "UPDATE orbit_attempt SET runs_until = started_at WHERE attempt_id = %s", [attempt_id]
+    """Returns the statement that marks an attempt as ended without an outcome. A delayed renewal cannot undo it."""
+    return "UPDATE orbit_attempt SET has_ended = TRUE WHERE attempt_id = %s", [attempt_id]
 
 
 def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
@@ -172,7 +169,7 @@ def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[
 def _has_ended(attempt: Attempt) -> bool:
     """Whether the worker has sent the attempt's outcome, or an end without one (see `ended_statement`)."""
     has_report = attempt.report_digest is not None or attempt.late_report_at is not None
-    return has_report or attempt.runs_until == attempt.started_at
+    return has_report or bool(attempt.has_ended)
 
 
 def _can_be_reconciled(attempt: Attempt) -> bool:

@@ -159,7 +159,7 @@ def test_nothing_overlaps_a_task_that_has_lost_its_lease(driver, proxy):
     assert not driver.visits("replayed", "overlap")
     for name in ("first", "retried"):  # The worker has said that they ended, so nothing waits for another lease.
         task_id = driver(f"task_of({name!r}).task_id")
-        query = f"SELECT number FROM orbit_attempt WHERE task_id = '{task_id}' AND runs_until = started_at"
+        query = f"SELECT number FROM orbit_attempt WHERE task_id = '{task_id}' AND has_ended"
         assert len(driver.project.rows(query)) == 1
 
 

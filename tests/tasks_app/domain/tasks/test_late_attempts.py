@@ -1,8 +1,12 @@
 """A Celery task that outlives its lease is not stopped by a limit, and never runs beside its own retry or replay."""
 
 from collections.abc import Callable
+from importlib import import_module
 
 import pytest
+from django.apps import apps
+from django.db import connection
+from django.db.models import F
 
 from tasks_app.domain.tasks.claims.values import Offer
 from tasks_app.domain.tasks.controls import replays
@@ -107,3 +111,12 @@ def test_another_kind_of_task_must_stop_and_is_retried_at_once(tenant: Tenant) -
     assert not f.renew(offer).may_continue
     retry(tenant, offer)
     assert is_offered(tenant)
+
+
+def test_an_attempt_that_1_10_0_marked_as_ended_does_not_hold_back_its_retry(tenant: Tenant):
+    retry(tenant, lost(tenant))
+    Attempt.objects.update(runs_until=F("started_at"))
+
+    import_module("tasks_app.migrations.0070_fill_attempt_ends_and_tags").mark_ends(apps, connection.schema_editor())
+
+    assert list(Attempt.objects.values_list("has_ended", "runs_until")) == [(True, None)] and is_offered(tenant)

@@ -168,6 +168,6 @@ def test_a_loss_that_is_reported_late_is_no_late_report(tenant: Tenant):
     with f.nothing_changes():
         assert f.finish(offer, Report.LEASE_ENDED, error_code="PROCESS_DIED").answer is Answer.LOST
         [attempt] = f.attempts_of(offer)
-        assert attempt.runs_until == attempt.started_at  # The only change: the attempt is known to have ended.
-        Attempt.objects.filter(pk=attempt.attempt_id).update(runs_until=None)
+        assert attempt.has_ended  # the only change
+        Attempt.objects.filter(pk=attempt.attempt_id).update(has_ended=None)
     assert f.attempts_of(offer)[0].late_report is None

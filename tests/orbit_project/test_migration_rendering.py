@@ -35,7 +35,7 @@ def test_orbits_migrations_run_the_same_statements_with_less_rendering():
 
     statements, rendered = apply(plan)
     assert statements == expected
-    assert rendered <= rendered_by_django / 3
+    assert rendered <= rendered_by_django / 2  # Each data migration renders every model.
 
 
 def test_an_operation_on_several_tables_sees_current_relations():

@@ -363,6 +363,7 @@ def test_every_model_of_orbit_has_a_page():
     not_shown |= {"Erasure"}  # The page of the task says whether it was erased.
     not_shown |= {"Burst", "JoinedCall", "KeyBacklog", "UniqueKey"}  # indexes of tasks, for submits and claims
     not_shown |= {"Descendant", "Merge", "MergedCall", "PrunedChildren"}  # what cancels and counts of children read
+    not_shown |= {"SchedulePosition"}  # only orders the changes that come from an outbox
     not_shown |= {"CountPart"}  # included in the counts of queues and applications
     not_shown |= {"Ending", "FailureWatch"}  # what workers have yet to follow up
     not_shown |= {"CancelRemainder"}  # where the cancel of a large tree continues

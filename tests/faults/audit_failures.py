@@ -73,10 +73,11 @@ def read_deliveries(orbit: Database, project: Database) -> tuple[list[Delivery],
         else:
             deliveries.append(Delivery(parcel, fate, state, code))
     accepted = {one.parcel for one in deliveries}
-    for text, code in project.rows("SELECT request, error_code FROM orbit_outbox_outboxentry WHERE state = 'REFUSED'"):
+    refused = "SELECT request, error_code, canceled_at FROM orbit_outbox_outboxentry WHERE state = 'REFUSED'"
+    for text, code, canceled_at in project.rows(refused):
         parcel, fate = json.loads(text)["payload"]["args"]
         if parcel not in accepted and "sequence_key" not in json.loads(text):
-            deliveries.append(Delivery(parcel, fate, "CANCELED" if code.startswith("CANCEL") else "REFUSED", code))
+            deliveries.append(Delivery(parcel, fate, "CANCELED" if canceled_at else "REFUSED", code))
     return deliveries, calls
 
 

@@ -183,7 +183,7 @@ def read_members(orbit: Database, namespace_id: str) -> tuple[list[Member], set[
             f"SELECT sequence_key, state = 'SCHEDULED' AND available_at > {WITHOUT_TIME} FROM orbit_task"
             f" WHERE namespace_id = '{namespace_id}' AND sequence_key IS NOT NULL"
             f" AND (state NOT IN {ENDS} OR attention = 'DEAD' AND sequence_continues IS NULL)"
-            " AND payload NOT LIKE '%is withdrawn%'"  # The placeholder of a canceled entry has no place.
+            " AND payload NOT LIKE '%is withdrawn%'"  # The tombstone of a canceled entry has no place.
         )
         rechecked = orbit.column("SELECT sequence_key FROM orbit_sequence WHERE recheck_at IS NOT NULL")
     return [Member(route, bool(is_waiting)) for route, is_waiting in rows], set(rechecked)

@@ -102,7 +102,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     ordering = ("-id",)
     fields = readonly_fields = (
         *("task", "state", "task_state", "task_attempts", *SEND_ERROR_FIELDS),
-        *("failed_sends", "next_attempt_at", "created_at", "updated_at"),
+        *("failed_sends", "next_attempt_at", "created_at", "updated_at", "canceled_at"),
         *("key", "result_id", "task_id", "superseded_by", "priority", "destination", "request"),
     )
     actions = ("send_again",)

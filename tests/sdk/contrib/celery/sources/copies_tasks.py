@@ -8,11 +8,12 @@ from orbit_sdk import OrbitClient
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.django import leases
 from orbit_sdk.contrib.django.models import JobLease
+from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
 from orbit_sdk.contrib.django.outbox.relay.turns import Turns
 
 # A stall of the test machine must not end a lease.
 leases.Lease.__init__.__kwdefaults__["term_seconds"] = 3600
-submit_tasks, events = OrbitClient.submit_tasks, OrbitClient.events
+deliver, events = RemoteOrbit.deliver, OrbitClient.events
 
 
 def note(name, values):
@@ -20,10 +21,10 @@ def note(name, values):
         file.write("".join(f"{value}\n" for value in values))
 
 
-def noting_entries(self, items):
-    result = submit_tasks(self, items)
-    note("sent", [item.receipt.task_id for item in result.items if item.receipt])
-    return result
+def noting_entries(self, outbox, rows):
+    answers = deliver(self, outbox, rows)
+    note("sent", [answer.task_id for answer in answers if answer.task_id])
+    return answers
 
 
 def noting_endings(self, **options):
@@ -38,7 +39,7 @@ def noting_round(self, end_round=Turns.end_round, **options):
 
 
 Turns.end_round = noting_round
-OrbitClient.submit_tasks, OrbitClient.events = noting_entries, noting_endings
+RemoteOrbit.deliver, OrbitClient.events = noting_entries, noting_endings
 
 
 @shared_task(ignore_result=True)

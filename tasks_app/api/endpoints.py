@@ -26,7 +26,6 @@ from rest_framework.views import APIView
 from tasks_app import errors
 from tasks_app.api.authentication import authenticate, cached_principal
 from tasks_app.api.description.openapi import operation, operation_of
-from tasks_app.api.description.schema_components import COMPONENTS
 from tasks_app.api.requests.context import RequestContext, context_of, header_values
 from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.requests.query import Query, parse_query, require_id, require_name
@@ -35,11 +34,10 @@ from tasks_app.api.responses.errors import JSON, refuse
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import ActorKind
 from tasks_app.rules.submission_request import check_idempotency_key
 from tasks_app.shared.declarations import Message
-from tasks_app.wire.json_fields import Fields, read_message, read_object
+from tasks_app.wire.json_fields import read_message
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
 T = TypeVar("T")
@@ -120,11 +118,6 @@ class Endpoint(APIView):
         self.principal = authenticate(self.http)
         for action in self.operation.actions:
             self.principal.require(action)
-
-    def fields(self) -> Fields:
-        """Returns the fields of the body. Rejects missing and unknown fields, according to the operation's schema."""
-        schema = COMPONENTS[self.operation.body_schema]
-        return read_object(self.document, required=schema.get("required", ()), optional=schema["properties"])
 
     def body(self, declaration: type[M]) -> M:
         """Returns the body, which the operation declares as this class. Raises InvalidArgument or PayloadTooLarge."""
@@ -214,13 +207,6 @@ class Endpoint(APIView):
         return response
 
 
-def reason_of(fields: Fields) -> str | None:
-    """Returns the optional field `reason`, after checking its length."""
-    reason = fields.string("reason")
-    errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
-    return reason
-
-
 def _check_size(length: int, bytes_max: int) -> None:
     """Refuses a body by its declared length, before it is read. A node also enforces this limit on the connection."""
     if length > bytes_max:
@@ -231,10 +217,10 @@ def _check_size(length: int, bytes_max: int) -> None:
 def _parse_body(request: HttpRequest, declared: operation, *, has_body: bool) -> JsonNode:
     """Returns the parsed body, or an empty object if the request has none and the operation needs none."""
     if not has_body:
-        if declared.body:  # This names the schema of a required body.
+        if declared.body:
             raise errors.InvalidArgument.field("", "the body is required and must not be empty")
         return _NO_BODY
-    if not declared.body_schema:
+    if declared.optional_body is None and declared.body is None:
         raise errors.InvalidArgument.field("", "this method does not accept a body")
     return parse_document(request.body, depth_max=declared.body_depth_max)
 

@@ -9,7 +9,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Raw
 
 from tasks_app import limits
 from tasks_app.databases.index_hints import with_ids
@@ -37,26 +39,78 @@ from tasks_app.errors import (
 )
 from tasks_app.models import Task
 from tasks_app.rules.submission_request import check_idempotency_key, digest
+from tasks_app.shared.declarations import (
+    Id,
+    Message,
+    Omittable,
+    between,
+    count,
+    printable,
+    size,
+)
+from tasks_app.shared.decoding import text_of
 from tasks_app.shared.outbox import too_old
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.shared.outbox.rows import CANCEL_REFUSED, Answer, Position, Status
 from tasks_app.shared.outbox.sequences import sequence_key_in
 from tasks_app.shared.outbox.tree_cancels import CancelAnswer, CancelRequest
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import Fields, read_object, read_string
-from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.json_fields import read_message
 from tasks_app.wire.strict_json import JsonNode, parse_document
 from tasks_app.wire.trace_context import read_traceparent
 
 BODY_DEPTH_MAX: Final = limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS
-_NUMBER_MAX: Final = 10**18  # of a position or a time, so that sums fit into 64 bits
-_NAMES_MAX: Final = 1000  # of the lists in a schedule's change
-# The required and the optional members of each kind of row.
-_MEMBERS: Final = {
-    "CALL": (("key", "position", "written_at", "task"), ("traceparent", "from_acceptance", "cancel")),
-    "CANCEL": (("task_id",), relayed_cancels.MEMBERS),
-    "SIGNAL": (("task_id", "name", "payload"), ()),
-    "SCHEDULE": (("reference", "position", "written_at", "name", "deleted", "times"), ("task", "own_options")),
+_Number = Annotated[int, between(0, 10**18)]  # a position or a time, whose sums must fit into 64 bits
+_Names = Annotated[list[str], count(0, 1000)]
+
+
+class OutboxRows(Message):
+    outbox: Id
+    sent_at: _Number
+    rows: Annotated[list[Raw], count(1, CANCELS_MAX)]  # Each is read by itself, so that its faults concern no other.
+
+
+class _Placed(Message, tag_field="kind"):
+    position: _Number
+    written_at: _Number
+
+    def position_in(self, outbox: str) -> Position:
+        return Position(outbox, self.position, self.written_at)
+
+
+class _Call(_Placed, tag="CALL"):
+    key: str
+    task: Raw
+    traceparent: Omittable[str] = None
+    from_acceptance: bool = False
+    cancel: Omittable[relayed_cancels.Reasoned] = None
+
+
+class _Cancel(relayed_cancels.RelayedCancel, tag_field="kind", tag="CANCEL"):
+    pass
+
+
+class _Signal(Message, tag_field="kind", tag="SIGNAL"):
+    task_id: Id
+    name: Annotated[str, printable(limits.SIGNAL_NAME_LENGTH_MAX)]
+    payload: Annotated[Raw, size(limits.SIGNAL_PAYLOAD_BYTES_MAX)]
+
+
+class _Schedule(_Placed, tag="SCHEDULE"):
+    reference: Id
+    name: str
+    deleted: _Names
+    times: Raw
+    task: Omittable[Raw] = None
+    own_options: Omittable[_Names] = None
+
+
+_Command = _Cancel | _Signal | _Schedule
+_KINDS: Final[dict[str, type[_Call | _Command]]] = {
+    "CALL": _Call,
+    "CANCEL": _Cancel,
+    "SIGNAL": _Signal,
+    "SCHEDULE": _Schedule,
 }
 
 
@@ -75,21 +129,20 @@ class Delivery:
 
     def answers(self) -> list[Answer]:
         """Applies the rows, and returns an answer for each. Raises InvalidArgument if the request itself is invalid."""
-        body = read_object(self.document, required=("outbox", "sent_at", "rows"))
-        outbox, correction = body.required_identity("outbox"), clock_correction(_number(body, "sent_at"))
-        nodes = body.required_elements("rows", at_least=1, at_most=CANCELS_MAX)
+        body = read_message(self.document, OutboxRows)
+        outbox, correction = body.outbox, clock_correction(body.sent_at)
+        nodes = self.document.members()["rows"].elements()
         answers: dict[int, Answer] = {}
         calls: dict[int, Submission] = {}
-        commands: dict[int, Fields] = {}
+        commands: dict[int, _Command] = {}
         stopped: set[str | None] = set()  # the sequences with a call that waits for an upgrade
         for index, node in enumerate(nodes):
             try:
                 row = _read_row(node)
-                if row.required_string("kind") != "CALL":
-                    row.required_identity("task_id" if "task_id" in row else "reference")  # for `_subjects`
+                if not isinstance(row, _Call):
                     commands[index] = row
                     continue
-                submission = self._submission(row, outbox, correction)
+                submission = self._submission(row, node.members()["task"], outbox, correction)
             except OrbitError as error:
                 answers[index] = _answer_to(error)
                 if not answers[index].is_final and (task := node.members().get("task")):
@@ -103,20 +156,19 @@ class Delivery:
             answers |= current._apply_commands(commands, outbox)
         return [answers.get(index, Answer(Status.WAITING)) for index in range(len(nodes))]
 
-    def _submission(self, row: Fields, outbox: str, clock_correction: int) -> Submission:
-        key = check_idempotency_key([row.required_string("key")])
-        request, position = read_stored_task(row.required_node("task")), _position(row, outbox)
-        cancel = row.object("cancel", optional=("reason",))
+    def _submission(self, row: _Call, task: JsonNode, outbox: str, clock_correction: int) -> Submission:
+        key = check_idempotency_key([row.key])
+        request, position = read_stored_task(task), row.position_in(outbox)
         return Submission(
             key,
             request,
             digest(request, self.principal.policy),
             actor=self.actor,
-            traceparent=read_traceparent(row.string("traceparent")),
+            traceparent=read_traceparent(row.traceparent),
             enqueued_at=position.written_at + clock_correction,
-            from_acceptance=bool(row.boolean("from_acceptance")),
+            from_acceptance=row.from_acceptance,
             position=position,
-            canceled_by=None if cancel is None else Order(0, Criteria(), self.actor, relayed_cancels.reason_in(cancel)),
+            canceled_by=None if row.cancel is None else Order(0, Criteria(), self.actor, row.cancel.reason),
         )
 
     def _accept(self, calls: Sequence[Submission]) -> list[Answer]:
@@ -134,29 +186,29 @@ class Delivery:
                 answers.append(_answer_to(result.error))
         return answers
 
-    def _apply_commands(self, rows: dict[int, Fields], outbox: str) -> dict[int, Answer]:
+    def _apply_commands(self, rows: dict[int, _Command], outbox: str) -> dict[int, Answer]:
         """Applies the rows up to each task's cancels, then all those cancels together, and then the rest."""
         subjects = self._subjects(rows)
         answers: dict[int, Answer] = {}
         blocked: set[str] = set()  # the subjects with a row that must be sent again
         while rows:
             cancels: dict[int, CancelRequest] = {}
-            behind_cancels: dict[int, Fields] = {}
+            behind_cancels: dict[int, _Command] = {}
             for index, row in rows.items():
                 subject = subjects[index]
                 if subject in blocked:
                     continue
-                if row.required_string("kind") != "CANCEL" and subject in map(subjects.get, cancels):
+                if not isinstance(row, _Cancel) and subject in map(subjects.get, cancels):
                     behind_cancels[index] = row
                     continue
                 try:
-                    match row.required_string("kind"):
-                        case "CANCEL":
+                    match row:
+                        case _Cancel():
                             self.principal.require(Action.TASKS_CANCEL)
-                            cancels[index] = relayed_cancels.read_request(row)
-                        case "SIGNAL":
+                            cancels[index] = row.request()
+                        case _Signal():
                             answers[index] = self._signal(subject, row)
-                        case _:
+                        case _Schedule():
                             answers[index] = self._change_schedule(row, outbox)
                 except OrbitError as error:
                     answers[index] = _answer_to(error)
@@ -168,15 +220,13 @@ class Delivery:
             rows = behind_cancels
         return answers
 
-    def _subjects(self, rows: dict[int, Fields]) -> dict[int, str]:
+    def _subjects(self, rows: dict[int, _Command]) -> dict[int, str]:
         """Returns what each row concerns: the ID of its task, if that exists, or the reference of its schedule."""
-        named = {index: row.required_identity("task_id") for index, row in rows.items() if "task_id" in row}
+        named = {index: row.task_id for index, row in rows.items() if not isinstance(row, _Schedule)}
         ids = set(with_ids(Task, set(named.values())).values_list("pk", flat=True))
         resolved = {name: references.resolve(self.principal.namespace_id, name) for name in set(named.values()) - ids}
         subjects = {index: resolved.get(name) or name for index, name in named.items()}
-        return subjects | {
-            index: row.required_identity("reference") for index, row in rows.items() if index not in named
-        }
+        return subjects | {index: row.reference for index, row in rows.items() if isinstance(row, _Schedule)}
 
     def _cancel(self, cancels: Sequence[tuple[str, CancelRequest]]) -> dict[str, Answer]:
         """Applies the cancels as one operation, and returns an answer for each task."""
@@ -195,14 +245,10 @@ class Delivery:
                 answers[task_id] = _answer_to(error)
         return answers
 
-    def _signal(self, task_id: str, row: Fields) -> Answer:
+    def _signal(self, task_id: str, row: _Signal) -> Answer:
         """Sends a signal. Its idempotency key depends only on the task and the name, so a repeat changes nothing."""
         self.principal.require(Action.TASKS_SIGNAL)
-        name, payload = row.required_string("name"), row.required_node("payload").raw
-        if reason := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
-            raise InvalidArgument.field("name", reason)
-        if len(payload.encode()) > limits.SIGNAL_PAYLOAD_BYTES_MAX:
-            raise InvalidArgument.field("payload", f"must be at most {limits.SIGNAL_PAYLOAD_BYTES_MAX} bytes")
+        name, payload = row.name, str(row.payload, "utf-8")
         key = f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
         try:
             signals.signal(self.principal, task_id, name, payload, key=key, actor=self.actor)
@@ -210,29 +256,28 @@ class Delivery:
             raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
         return Answer(Status.DONE)
 
-    def _change_schedule(self, row: Fields, outbox: str) -> Answer:
+    def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
         """Sets the schedule if the row has a task, and deletes those that it lists, unless a later change was made."""
-        principal, task = self.principal, row.node_of("task")
-        reference, position = row.required_identity("reference"), _position(row, outbox)
-        require_latest = partial(positions.advance, principal.namespace_id, reference, position)
+        principal, task = self.principal, text_of(row.task)
+        require_latest = partial(positions.advance, principal.namespace_id, row.reference, row.position_in(outbox))
         try:
             principal.require(Action.PLANS_MANAGE)
             with suppress(positions.Overtaken):
                 if task is None:
                     run_idempotent_transaction(require_latest)  # There may be no plan to delete yet.
                 else:
-                    times = row.required_node("times").raw
-                    text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{plan_task_of(task)}}}'
+                    times, plan_task = text_of(row.times), plan_task_of(parse_document(task, depth_max=BODY_DEPTH_MAX))
+                    text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{plan_task}}}'
                     editing.set_by_name(
                         principal,
-                        row.required_string("name"),
+                        row.name,
                         read_definition(parse_document(text, depth_max=BODY_DEPTH_MAX)),
                         actor=self.actor,
-                        own_options=_names(row, "own_options"),
+                        own_options=row.own_options,
                         first=require_latest,
                     )
                 # When a task is renamed, its plans are renamed too, so a deletion also looks under their later names.
-                for name in _names(row, "deleted") or ():
+                for name in row.deleted:
                     for plan_id in editing.ids_of(principal, name, renamed=task is None):
                         deletion.delete_plan(principal, plan_id, actor=self.actor, first=require_latest)
         except PermissionDenied as error:  # Another relay may have the permission.
@@ -240,31 +285,13 @@ class Delivery:
         return Answer(Status.DONE)
 
 
-def _read_row(node: JsonNode) -> Fields:
-    kind_node = node.members().get("kind") if node.kind == "object" else None
-    if kind_node is None:
+def _read_row(node: JsonNode) -> _Call | _Command:
+    kind = node.members().get("kind") if node.kind == "object" else None
+    if kind is None or kind.kind != "string":
         raise InvalidArgument.field(node.path, "must be an object with a kind")
-    kind = read_string(kind_node)
-    if kind not in _MEMBERS:
-        raise InvalidArgument.field(kind_node.path, f"its value {too_old.UNKNOWN_FIELD}")
-    required, optional = _MEMBERS[kind]
-    return read_object(node, required=("kind", *required), optional=optional)
-
-
-def _position(row: Fields, outbox: str) -> Position:
-    return Position(outbox, _number(row, "position"), _number(row, "written_at"))
-
-
-def _number(fields: Fields, name: str) -> int:
-    number = fields.required_integer(name)
-    if not 0 <= number <= _NUMBER_MAX:
-        raise InvalidArgument.field(fields.path(name), f"must be between 0 and {_NUMBER_MAX}")
-    return number
-
-
-def _names(row: Fields, member: str) -> list[str] | None:
-    nodes = row.elements(member, at_most=_NAMES_MAX)
-    return None if nodes is None else [read_string(node) for node in nodes]
+    if kind.text not in _KINDS:
+        raise InvalidArgument.field(kind.path, f"its value {too_old.UNKNOWN_FIELD}")
+    return read_message(node, _KINDS[kind.text])
 
 
 def _answer_to(error: OrbitError) -> Answer:

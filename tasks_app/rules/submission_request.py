@@ -27,13 +27,21 @@ from tasks_app.instants import US_PER_MS, parse_rfc3339
 from tasks_app.rules.debounce import OpenGroup, due_at
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.shared import call_digests
-from tasks_app.shared.declarations import Message, between, child_path, count, form, value_faults
+from tasks_app.shared.declarations import (
+    Fault,
+    Message,
+    between,
+    child_path,
+    count,
+    form,
+    value_faults,
+)
 from tasks_app.shared.decoding import text_of
 from tasks_app.shared.outbox.rows import remaining_wait_ms
 from tasks_app.shared.task_fields import CONTINUE as CONTINUE
 from tasks_app.shared.task_fields import HALT, PAYLOAD_SIZE, TaskRequest
 from tasks_app.states import Policy
-from tasks_app.wire.json_fields import Faults, error_of, read_structure
+from tasks_app.wire.json_fields import error_of, read_structure
 from tasks_app.wire.strict_json import JsonNode, canonical, canonical_of_plain, parse_document
 
 _KEY: Final = re.compile(rf"[!-~]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
@@ -122,15 +130,15 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     return error_of(faults)
 
 
-def time_fault(request: SubmitRequest, now_us: int, group: OpenGroup | None = None) -> InvalidArgument | None:
+def time_fault(request: SubmitRequest, now_us: int, group: OpenGroup | None = None) -> OrbitError | None:
     """Returns the error in the times of a valid request, if it were accepted at `now_us` into this debounce group."""
-    faults = Faults(request.path)
+    faults = []
     if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
-        faults.add("available_at", f"must be at most {limits.HORIZON_DAYS_MAX:,} days ahead")
+        faults.append(Fault("available_at", f"must be at most {limits.HORIZON_DAYS_MAX:,} days ahead"))
     available_at, deadline_at = resolve_times(request, now_us, group)
     if deadline_at is not None and deadline_at <= available_at:
-        faults.add("expires_in_ms", "must end after the task is available")
-    return faults.refusal()
+        faults.append(Fault("expires_in_ms", "must end after the task is available"))
+    return error_of([fault.at(request.path) for fault in faults])
 
 
 def resolve_times(

@@ -2,7 +2,7 @@
 
 `parse_document` reads a whole document once and rejects the input listed in docs/reference/http-api.md. The returned
 `JsonNode` has the exact text of each value, so payloads are returned unchanged, and it parses its members lazily.
-`json_fields.py` reads typed members, and `canonical` produces the input for digests.
+`json_fields.py` reads declared messages, and `canonical` produces the input for digests.
 
 Parsing uses the standard library's C scanner, with additional checks. Invalid UTF-8, byte order marks and lone
 surrogates are rejected before scanning, and duplicate keys and `NaN` in the scanner's hooks. Depth is also checked

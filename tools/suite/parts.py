@@ -123,7 +123,7 @@ CI = [
 
 # The tests that depend most on Django's ORM, schema editor and database backends.
 DATABASE_TESTS = (
-    *(f"tests/tasks_app/{path}" for path in ("models", "wire/test_json_fields.py", "databases/test_transactions.py")),
+    *(f"tests/tasks_app/{path}" for path in ("models", "wire/test_declarations.py", "databases/test_transactions.py")),
     "tests/tasks_app/api/test_sequence_submissions.py",
     POOL_TEST,
 )

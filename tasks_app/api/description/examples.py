@@ -52,6 +52,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "EndingConfirmation": {"ending_ids": ["0192f3a47c5e7b1a8d2c4e6f8a0b1c2d"]},
     "FailureWatch": {"handlers": ["shop.tasks.export"]},
     "FailureConfirmation": {"task_ids": ["0192f3a47c5e7b1a8d2c4e6f8a0b1c2d"]},
+    "OutboxRows": {"outbox": "1" * 32, "sent_at": 0, "rows": [{"kind": "CANCEL", "task_id": "1" * 32}]},
     "OutboxKeys": {"keys": ["greeting-1"]},
     "AlertClaim": {"kind": "INCIDENTS"},
     "Empty": {},

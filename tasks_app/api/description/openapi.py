@@ -140,8 +140,8 @@ class operation:
     further_actions: Sequence[Action] = ()  # required in addition to `action`
     description: str = ""
     tag: str = ""  # defaults to the action's prefix, such as "tasks"
-    body: type[Message] | str = ""  # the declaration of a required body, or the name of its schema
-    optional_body: type[Message] | str = ""  # instead of `body`, if a request may omit the body
+    body: type[Message] | None = None  # the declaration of a required body
+    optional_body: type[Message] | None = None  # instead of `body`, if a request may omit the body
     body_bytes_max: int = limits.BODY_BYTES_MAX
     body_depth_max: int = limits.JSON_DEPTH_MAX
     parameters: Sequence[Parameter] = ()
@@ -154,11 +154,6 @@ class operation:
     def actions(self) -> tuple[Action, ...]:
         return (self.action, *self.further_actions)
 
-    @property
-    def body_schema(self) -> str:
-        body = self.body or self.optional_body
-        return body if isinstance(body, str) else body.__name__
-
     @cached_property
     def query_parameters(self) -> dict[str, bool]:
         """Maps the name of each query parameter to whether it may repeat."""
@@ -167,7 +162,7 @@ class operation:
     def __call__(self, handler: Handler) -> Handler:
         """Attaches this declaration to the method, for `operation_of`, and gives drf-spectacular its description."""
         path_ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
-        if not isinstance(body := self.body or self.optional_body, str):
+        if body := self.body or self.optional_body:
             add_components(declared(body), {})
         document = self._document(path_ids)
         handler.orbit_operation = self  # type: ignore[attr-defined]
@@ -193,8 +188,8 @@ class operation:
         }
         if not self.public:
             document[_INTERNAL] = True
-        if self.body_schema:
-            document["requestBody"] = _request_body(self.body_schema, is_required=bool(self.body))
+        if body := self.body or self.optional_body:
+            document["requestBody"] = _request_body(body.__name__, is_required=bool(self.body))
         return document
 
     def _responses_by_status(self, path_ids: Sequence[str]) -> dict[int, Schema]:

@@ -12,28 +12,31 @@ deleted. The relay *releases* the keys of the entries that it has finished sendi
 succeeded tasks are gone, and the relay can then delete their entries.
 """
 
-from typing import Final
+from typing import Annotated, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app.api.description.openapi import Parameter, Returns, add_components, operation
+from tasks_app.api.description.openapi import Parameter, Returns, operation
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.views.task_views import TaskEndpoint
-from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery
+from tasks_app.domain.outbox_rows import BODY_DEPTH_MAX, Delivery, OutboxRows
 from tasks_app.domain.tasks.cancels import merged_calls
-from tasks_app.domain.tasks.controls.relayed_cancels import MEMBERS, cancel_for_relay, read_request
+from tasks_app.domain.tasks.controls.relayed_cancels import RelayedCancel, cancel_for_relay
 from tasks_app.domain.tasks.queries import reads
 from tasks_app.domain.tasks.workflows.children import flows_among
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.domain.upkeep.retention import generated_keys
 from tasks_app.errors import InvalidArgument
+from tasks_app.shared.declarations import (
+    Message,
+    count,
+)
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.shared.outbox.pruning import KEYS_MAX
 from tasks_app.shared.outbox.rows import BODY_BYTES_MAX, Answer, Status
 from tasks_app.shared.outbox.tree_cancels import CancelAnswer
 from tasks_app.states import Action
-from tasks_app.wire.json_fields import read_object, read_string
 from tasks_app.wire.json_schema import (
     BOOLEAN,
     INTEGER,
@@ -43,7 +46,6 @@ from tasks_app.wire.json_schema import (
     nullable,
     one_of,
     ref,
-    request_object,
     response_object,
 )
 
@@ -67,11 +69,14 @@ _ANSWER: Final = response_object(
     retry_after_ms=INTEGER,
     queue_is_deleted=BOOLEAN,
 )
-_ROWS: Final = described(array_of({"type": "object"}), "See `orbit_sdk.shared.outbox.rows`.")
-add_components(
-    {"OutboxRows": request_object(["outbox", "sent_at", "rows"], outbox=ref("Id"), sent_at=INTEGER, rows=_ROWS)},
-    {"OutboxRows": {"outbox": "1" * 32, "sent_at": 0, "rows": [{"kind": "CANCEL", "task_id": "1" * 32}]}},
-)
+
+
+class OutboxCancels(Message):
+    tasks: Annotated[list[RelayedCancel], count(1, CANCELS_MAX)]
+
+
+class OutboxKeys(Message):
+    keys: Annotated[list[str], count(0, KEYS_MAX)]
 
 
 class OutboxDeliver(TaskEndpoint):
@@ -80,7 +85,7 @@ class OutboxDeliver(TaskEndpoint):
         public=False,
         action=Action.TASKS_SUBMIT,
         summary="Deliver the rows of an outbox",
-        body="OutboxRows",
+        body=OutboxRows,
         body_bytes_max=BODY_BYTES_MAX,
         body_depth_max=BODY_DEPTH_MAX,
         responses={200: Returns(response_object(answers=array_of(_ANSWER)), "One answer for each row, in order.")},
@@ -127,14 +132,13 @@ class OutboxCancel(Endpoint):
             "Tasks that are missing or out of scope are left out, and so are flows without `scope`. "
             "You can safely repeat it."
         ),
-        body="OutboxCancels",
+        body=OutboxCancels,
         responses={200: Returns(response_object(items=array_of(_CANCEL)), "The tasks that were handled.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        nodes = self.fields().required_elements("tasks", at_least=1, at_most=CANCELS_MAX)
-        tasks = [read_object(node, required=["task_id"], optional=MEMBERS) for node in nodes]
-        requests = {task.required_identity("task_id"): read_request(task) for task in tasks}
-        without_scope = [task.required_identity("task_id") for task in tasks if task.string("scope") is None]
+        tasks = self.body(OutboxCancels).tasks
+        requests = {task.task_id: task.request() for task in tasks}
+        without_scope = [task.task_id for task in tasks if task.scope is None]
         # `scope` says whether a cancel covers the task's descendants. A *flow* is a task that only coordinates its
         # children, and canceling it always cancels them too. Without a scope, a flow is skipped here, and gets no item
         # in the response. The relay then sends that cancel in a request of its own.
@@ -157,12 +161,11 @@ class OutboxRelease(Endpoint):
         action=Action.TASKS_SUBMIT,
         summary="Release the idempotency keys of sent outbox entries",
         description="Of the keys that it returns, Orbit deletes those that the SDK generated. Never submit them again.",
-        body="OutboxKeys",
+        body=OutboxKeys,
         responses={200: Returns(_RELEASE, "The keys whose succeeded tasks have been deleted.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        keys = map(read_string, self.fields().required_elements("keys", at_most=KEYS_MAX))
         # Stored keys are ASCII, so no other key can match. MySQL would also refuse to compare one with the column.
-        ascii_keys = [key for key in keys if key.isascii()]
+        ascii_keys = [key for key in self.body(OutboxKeys).keys if key.isascii()]
         released = generated_keys.release(self.principal, ascii_keys)
         return self.respond(released._asdict())

@@ -61,6 +61,10 @@ def test_omitted_members_differ_from_null():
         ('"limit": "1"', {"limit": "must be an integer"}),
         ('"limit": 1.0', {"limit": "must be an integer, written without a decimal point or exponent"}),
         ('"limit": ' + "9" * 5000, {"limit": "must be 0 to 5"}),
+        ('"limit": -' + "9" * 31, {"limit": "must be 0 to 5"}),
+        ('"limit": 1e0', {"limit": "must be an integer, written without a decimal point or exponent"}),
+        ('"limit": true', {"limit": "must be an integer"}),
+        ('"kind": 1', {"kind": "must be a string"}),
         ('"lines": {}', {"lines": "must be an array"}),
         ('"lines": [1, 2, 3]', {"lines": "must have 0 to 2 elements"}),
         ('"lines": [1]', {"lines[0]": "must be an object"}),
@@ -84,10 +88,14 @@ def test_an_error_names_each_field_and_its_rule(members: str, faults: dict[str, 
     assert {detail["field"]: detail["reason"] for detail in details_of(read, members)} == faults
 
 
-@pytest.mark.parametrize("order_id", ["1", ID + "\n", "A" * 32])
+@pytest.mark.parametrize("order_id", ["", "1", ID + "0", ID + "\n", f" {ID}", "A" * 32, "１" * 32])
 def test_an_id_has_exactly_its_form(order_id: str):
     (detail,) = details_of(read_message, parse_document(json.dumps({"order_id": order_id})), Order)
     assert detail == {"field": "order_id", "reason": "must be an id: 32 lower-case hex digits"}
+
+
+def test_a_flood_of_unknown_members_is_refused_without_naming_them_all():
+    assert len(details_of(read, ",".join(f'"k{n}":1' for n in range(20_000)))) == 20
 
 
 def test_a_value_that_is_too_large_has_its_own_code():

@@ -6,15 +6,8 @@ describe the rest: stored JSON and the results of requests. Tests compare them w
 
 from typing import Final
 
-from tasks_app.api.description.schema_components import common, controls, plans, queues, tasks
+from tasks_app.api.description.schema_components import common, results
 from tasks_app.api.responses.shapes import SHAPES
 from tasks_app.wire.json_schema import Schema, declared
 
-COMPONENTS: Final[dict[str, Schema]] = {
-    **declared(*SHAPES),
-    **tasks.SCHEMAS,
-    **controls.SCHEMAS,
-    **queues.SCHEMAS,
-    **plans.SCHEMAS,
-    **common.SCHEMAS,
-}
+COMPONENTS: Final[dict[str, Schema]] = {**declared(*SHAPES), **results.SCHEMAS, **common.SCHEMAS}

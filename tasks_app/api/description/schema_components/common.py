@@ -19,7 +19,6 @@ from tasks_app.wire.json_schema import (
     STRING,
     Schema,
     array_of,
-    declared,
     integer,
     one_of,
     ref,
@@ -36,7 +35,6 @@ KEY: Final[Schema] = text(1, limits.REQUEST_HEADER_KEY_LENGTH_MAX, pattern="^[!-
 PRIORITY: Final[Schema] = integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
 COUNT: Final[Schema] = {**INTEGER, "minimum": 0}
 POSITIVE: Final[Schema] = {**INTEGER, "minimum": 1}
-REASON: Final[Schema] = text(1, limits.REASON_LENGTH_MAX)
 
 
 def _timestamp_fault(text: str) -> Fault | None:
@@ -64,7 +62,6 @@ class Empty(Message):
 
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    **declared(Empty),
     "ApiError": response_object(
         ["retry_after_ms", "details"],
         # The keys of `STATUS` are the error codes. BATCH_STOPPED has no HTTP status, as only a batch's item has it.

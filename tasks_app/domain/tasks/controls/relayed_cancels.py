@@ -7,24 +7,56 @@ canceled later. UNFINISHED means that the time ran out.
 """
 
 import time
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Final
 
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.cancels.merged_calls import Calls
 from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import FailedPrecondition, InvalidArgument, require_length
-from tasks_app.limits import NAME_LENGTH_MAX, REASON_LENGTH_MAX
+from tasks_app.errors import FailedPrecondition
+from tasks_app.limits import REASON_LENGTH_MAX
+from tasks_app.shared.declarations import (
+    Fault,
+    Id,
+    Message,
+    Name,
+    Omittable,
+    choice,
+    count,
+    length,
+)
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.shared.outbox.rows import Status
 from tasks_app.shared.outbox.tree_cancels import SCOPES, CancelAnswer, CancelRequest, out_of_scope_message
-from tasks_app.wire.json_fields import Fields, read_string
-from tasks_app.wire.printable import printable_fault
 
 WORK_SECONDS: Final = 0.25  # A larger tree takes several requests, because the relay's other work waits meanwhile.
 _PENDING: Final = {Outcome.DEFERRED: Status.DEFERRED.value, Outcome.UNFINISHED: Status.UNFINISHED.value}
-MEMBERS: Final = CancelRequest._fields
+_Names = Annotated[tuple[Name, ...], count(1, CANCELS_MAX)]
+
+
+class Reasoned(Message, kw_only=True):
+    reason: Annotated[Omittable[str], length(1, REASON_LENGTH_MAX)] = None
+
+
+class RelayedCancel(Reasoned):
+    """One cancel as a relay sends it. `CancelRequest` explains the members."""
+
+    task_id: Id
+    scope: Annotated[Omittable[str], choice(SCOPES)] = None
+    defer: bool = False
+    require_unfinished: bool = False
+    calls: _Names = ()
+    tags: _Names = ()
+
+    def conflicts(self) -> Iterator[Fault]:
+        if self.defer and self.scope is None:
+            yield Fault("scope", "is required with defer")
+
+    def request(self) -> CancelRequest:
+        return CancelRequest(
+            self.reason, self.scope or "TASK", self.defer, self.require_unfinished, self.calls, self.tags
+        )
 
 
 def cancel_for_relay(
@@ -60,28 +92,3 @@ def cancel_of(request: CancelRequest, actor: Actor) -> Cancel:
         requires_unfinished=request.require_unfinished,
         calls=Calls(request.calls, request.tags),
     )
-
-
-def read_request(task: Fields) -> CancelRequest:
-    """Parses one cancel. Its scope defaults to the task alone, but a cancel with `defer` must name one."""
-    scope, defer = task.string("scope"), bool(task.boolean("defer"))
-    needs_valid_scope = scope is not None or defer
-    if needs_valid_scope and scope not in SCOPES:
-        raise InvalidArgument.field("scope", f"must be one of {', '.join(SCOPES)}")
-    require_unfinished = bool(task.boolean("require_unfinished"))
-    calls, tags = _names(task, "calls"), _names(task, "tags")
-    return CancelRequest(reason_in(task), scope or "TASK", defer, require_unfinished, calls, tags)
-
-
-def reason_in(cancel: Fields) -> str | None:
-    reason = cancel.string("reason")
-    require_length("reason", reason, 1, REASON_LENGTH_MAX)
-    return reason
-
-
-def _names(task: Fields, member: str) -> tuple[str, ...]:
-    names = tuple(read_string(node) for node in task.elements(member, at_least=1, at_most=CANCELS_MAX) or ())
-    for name in names:
-        if reason := printable_fault(name, length_max=NAME_LENGTH_MAX):
-            raise InvalidArgument.field(task.path(member), reason)
-    return names

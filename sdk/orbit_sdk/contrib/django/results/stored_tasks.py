@@ -19,6 +19,7 @@ from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.shared.child_counts import count_children
 from orbit_sdk.shared.tag_index import Query, TagIndex, Wanted, ids_query, shared_tasks_sql
+from orbit_sdk.shared.task_fields import STORED_OPTIONS
 from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.reading import with_shared_tasks
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
@@ -34,11 +35,11 @@ _IN_NAMESPACE = """(
 ) = 1"""
 _TASK_COLUMNS = (
     *("task_id", "queue_id", "handler", "handler_version", "payload_version", "payload", "priority", "state"),
-    *("revision", "attempts", "max_attempts", "losses", "available_at", "deadline_at", "attempt_timeout_ms"),
-    *("resource_key", "fairness_key", "unique_key", "created_at", "updated_at", "finished_at", "result", "error"),
+    *("revision", "attempts", "max_attempts", "losses", "available_at", "deadline_at"),
+    *("resource_key", "created_at", "updated_at", "finished_at", "result", "error"),
     *("cancel_requested_at", "replayed_from", "replayed_as", "superseded_by", "plan_id", "parent_task_id", "yields"),
     *("retry_mode", "initial_backoff_ms", "max_backoff_ms", "multiplier", "policy", "is_sensitive", "erased_at"),
-    *("retry_on_request", "tags", "sequence_key", "sequence_continues"),
+    *("retry_on_request", "tags", "sequence_continues", *STORED_OPTIONS),
 )
 _JOINED_TABLES = {"handler": "h", "handler_version": "h", "resource_key": "k", "policy": "n"}  # by column
 _SELECTED = ", ".join(f"{_JOINED_TABLES.get(name, 't')}.{name}" for name in _TASK_COLUMNS)

@@ -17,7 +17,6 @@ from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, package, tas
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.models import retry_option
 from orbit_sdk.tasks import options as task_options
 from orbit_sdk.tasks import schedule_option
 from orbit_sdk.testing import orbit_in_memory
@@ -261,9 +260,7 @@ def test_the_ranges_are_those_of_the_server():
     timeouts = [limit // timedelta(milliseconds=1) for limit in (task_options.TIMEOUT_MIN, task_options.TIMEOUT_MAX)]
 
     assert timeouts == [server_limits.ATTEMPT_TIMEOUT_MS_MIN, server_limits.ATTEMPT_TIMEOUT_MS_MAX]
-    assert retry_option.BACKOFF_MS_MAX == server_limits.RETRY_BACKOFF_MS_MAX
     assert schedule_option.INTERVAL_MAX == timedelta(milliseconds=server_limits.PLAN_INTERVAL_MS_MAX)
-    assert retry_option.MULTIPLIER_MAX == server_limits.RETRY_MULTIPLIER_MAX
 
 
 def test_the_parts_of_a_flow_keep_their_options(orbit):

@@ -101,6 +101,9 @@ def _example_call(api: _Api, method: str, path: str, operation: Json) -> partial
         values["revision"] = str(factories.row(values["task_id"]).revision)
     example = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("example")
     url = re.sub(r"{(\w+)}", lambda match: str(values[match[1]]), path)
+    required = [one for one in operation["parameters"] if one["in"] == "query" and one["required"]]
+    if required:
+        url += "?" + "&".join(f"{one['name']}={one['example']}" for one in required)
     if method == "get":
         api.send(method, url)  # The first read steps over the rows that an earlier run has deleted.
     return partial(api.members, method, url, _filled(example, values))

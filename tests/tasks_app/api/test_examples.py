@@ -2,6 +2,7 @@
 
 import re
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 
@@ -30,7 +31,9 @@ class Reader:
         if request := operation.get("requestBody"):
             changes = {name: values[name] for name in re.findall(r"`(\w+)` to", request.get("description", ""))}
             body = changed(request["content"]["application/json"]["example"], changes)
-        answer = self.api.call(verb, path.format(**values), body, key=values.get("Idempotency-Key"))
+        required = [one["name"] for one in operation["parameters"] if one["in"] == "query" and one["required"]]
+        query = "?" + urlencode({name: values[name] for name in required}) if required else ""
+        answer = self.api.call(verb, path.format(**values) + query, body, key=values.get("Idempotency-Key"))
         assert answer.status in (200, 201, 202), (operation_id, answer.body)
         self.untried.pop(operation_id, None)
         return answer.data

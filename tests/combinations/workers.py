@@ -172,10 +172,12 @@ class Worker:
             attempt.context._cancel(reason)
         attempt.report = execute(self._handler_of(attempt.offer["task"]), attempt.context, with_traceback=False)
 
-    def _record_step(self, attempt, name, event, result):
+    def _record_step(self, attempt, name, event, result, wait=None):
         members = f',"name":{json.dumps(name)},"event":"{event}"'
         if event == "DONE" and result is not None:
             members += f',"result":{result}'
+        if wait is not None:
+            members += f',"wait":"{wait}"'
         answer = self._send("step", attempt.item(members))
         recorded = Future()
         if answer["status"] == "LOST":

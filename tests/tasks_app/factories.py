@@ -404,8 +404,8 @@ def renew(offer: Offer, **more: Any) -> Result:
     return attempts.renew([RenewItem(held(offer), **more)])[0]
 
 
-def step(offer: Offer, name: str, event: StepEvent = StepEvent.DONE, result: str | None = None) -> Result:
-    return steps.record([StepItem(held(offer), name, event, result)])[0]
+def step(offer: Offer, name: str, event: StepEvent = StepEvent.DONE, result: str | None = None, **more: Any) -> Result:
+    return steps.record([StepItem(held(offer), name, event, result, **more)])[0]
 
 
 def wait(offer: Offer, *signals: str, until: int | None = None, children: bool = False) -> Result:

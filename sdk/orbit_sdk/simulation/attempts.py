@@ -29,6 +29,14 @@ from orbit_sdk.worker.workflows.steps import Steps
 _OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 
 
+class _Deadline(dict[str, Any]):
+    """The result of a step that records a deadline, with the kind of wait that a server stores beside it."""
+
+    def __init__(self, value: Mapping[str, Any], wait: str) -> None:
+        super().__init__(value)
+        self.wait = wait
+
+
 class LocalAttempt:
     """An attempt that runs without a worker and records what its handler reports.
 
@@ -72,6 +80,7 @@ class LocalAttempt:
         # handler the types that it would get from a server. `marked` makes Decimals come back as Decimals.
         done = [
             {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
+            | ({"wait": result.wait} if isinstance(result, _Deadline) else {})
             for name, result in steps.items()
         ]
         # The context's steps replay what is `done`, and report each new event to `_record`.
@@ -98,7 +107,7 @@ class LocalAttempt:
             self._coroutine.cancel()  # A test has asked the attempt to stop in advance. A worker would do this too.
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
-    def _record(self, name: str, event: str, result: str | None) -> Future[None]:
+    def _record(self, name: str, event: str, result: str | None, wait: str | None = None) -> Future[None]:
         """Record a step's event as a server would, and return a future that has already completed.
 
         For DONE, `result` is the step's result. For BEGUN, it is the declaration of the step's reconcile function.
@@ -110,7 +119,8 @@ class LocalAttempt:
         elif name == self.open_step:
             self.open_step = None
         if event == "DONE":
-            self.steps[name] = decode(result or "null")
+            value = decode(result or "null")
+            self.steps[name] = value if wait is None else _Deadline(value, wait)
             self._crash_if(self._crash_at == (name, "after"))
         self._pass_on_cancel()
         committed: Future[None] = Future()

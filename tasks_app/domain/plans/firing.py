@@ -74,7 +74,7 @@ class _DuePlan:
     now_us: int
     # The initial fencing token of the plan's tasks. A recovery from a backup sets a high one, which marks them as
     # tasks that may have run before.
-    fencing_token: int = 0
+    restored_at: int = 0
 
 
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
@@ -145,15 +145,15 @@ def fire_plan(plan_id: str) -> None:
         _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
 
 
-def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, fencing_token: int) -> None:
+def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, restored_at: int) -> None:
     """Fires the times that were due by `until`, for a recovery from a backup. Raises Unavailable.
 
-    The tasks get `fencing_token`, which marks them as tasks that may have run before the restore.
+    The tasks get `restored_at`, which marks them as tasks that may have run before the restore.
     """
     overdue = Plan.objects.filter(pk=plan.pk, active_version=plan.active_version, next_fire_at__lte=until)
     while (next_fire_at := overdue.values_list("next_fire_at", flat=True).first()) is not None:
         times = from_datetime(plan.activated_at), from_datetime(next_fire_at)
-        due_plan = _DuePlan(plan.pk, plan.namespace_id, plan.active_version, *times, definition, until, fencing_token)
+        due_plan = _DuePlan(plan.pk, plan.namespace_id, plan.active_version, *times, definition, until, restored_at)
         _fire(due_plan, seconds=TURN_SECONDS)
 
 
@@ -257,7 +257,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
         actor=SYSTEM,
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
-        fencing_token=plan.fencing_token,
+        restored_at=plan.restored_at,
         if_held=IfHeld.REFUSE,  # raises UniqueKeyHeld if an unfinished task has the unique key
         before_insert=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )

@@ -248,7 +248,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
         enqueued_at=min(entry.enqueued_at, entry.submitted_at),
         from_acceptance=entry.from_acceptance,
         recovered_id=entry.task_id or new_task_id(original, now_us),
-        fencing_token=0 if fate is Fate.NOT_DUE else period.token,
+        restored_at=0 if fate is Fate.NOT_DUE else period.token,
         # If another task has the unique key: a task that existed before takes the key back, and a pending call joins
         # the other task.
         if_held=IfHeld.TAKE_OVER if entry.task_id else IfHeld.JOIN,

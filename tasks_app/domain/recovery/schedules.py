@@ -34,7 +34,7 @@ def recover(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[s
             continue
         if not dry_run:
             # The recovery's token marks the new tasks as ones that may already have run.
-            firing.fire_after_restore(plan, definition, until=period.ended_at, fencing_token=period.token)
+            firing.fire_after_restore(plan, definition, until=period.ended_at, restored_at=period.token)
     return fates, failures
 
 

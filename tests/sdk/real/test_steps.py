@@ -326,3 +326,14 @@ def test_a_mistake_in_the_call_of_a_once_step_is_not_an_unknown_outcome(place: P
     accepted = place.orbit.submit_task(secrets.token_hex(8), SubmitTask(place.queue.queue_id, "pay", None))
 
     assert place.until(accepted.task_id, TaskState.FAILED).error.code in ("TypeError", "KeyError")
+
+
+def test_a_sleep_does_not_take_the_timeout_of_an_earlier_wait_with_its_name(place: Place) -> None:
+    def changed(ctx: Context, payload: Any) -> Any:
+        return ctx.wait_for("a", timeout=3600) if ctx.attempt == 1 else ctx.sleep("a", 3600)
+
+    task_id = place.submit(changed)
+    place.until(task_id, TaskState.SCHEDULED)
+    place.signal(task_id, "a")
+
+    assert place.until(task_id, TaskState.FAILED).error.code == "STEP_CHANGED"

@@ -23,7 +23,6 @@ def logged(session: Session, caplog: pytest.LogCaptureFixture, *events: str) -> 
     [
         ({"signals": ["approved", "rejected"]}, "signal approved or signal rejected"),
         ({"children": True, "until": "2030-01-01T00:00:00Z"}, "its child tasks or the time 2030-01-01T00:00:00Z"),
-        ({"until": "2030-01-01T00:00:00.000000-00:01"}, "the time 2030-01-01T00:01:00Z"),
     ],
 )
 def test_a_suspended_task_logs_what_it_waits_for(

@@ -9,7 +9,7 @@ from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.exception_records import record_of
 from orbit_sdk.worker.workflows.fingerprints import Fingerprint
 from orbit_sdk.worker.workflows.publishing import ChildOutcome
-from orbit_sdk.worker.workflows.step_codec import Deadline, GatherRecord, WaitKind, WrongFormat
+from orbit_sdk.worker.workflows.step_codec import GatherRecord, WrongFormat
 
 MIDNIGHT = datetime(2027, 1, 1, tzinfo=UTC)
 PARENT = "0123456789abcdef0123456789abcdef"
@@ -17,27 +17,24 @@ CHILDREN = ["0" * 32, "f" * 32, "1" * 32]
 PACKED = "AAAAAAAAAAAAAAAAAAAAAP////////////////////8RERERERERERERERERERER"
 
 
+def test_a_deadline_is_written_in_the_form_that_every_release_recognizes() -> None:
+    assert step_codec.encode_deadline(MIDNIGHT) == {"until": "2027-01-01T00:00:00.000000Z"}
+
+
 @pytest.mark.parametrize(
-    ("kind", "text"),
-    [(WaitKind.SLEEP, "2027-01-01T00:00:00.000000-00:00"), (WaitKind.SIGNAL, "2026-12-31T23:59:00.000000-00:01")],
+    "text", ["2027-01-01T00:00:00Z", "2027-01-01T00:00:00.000000-00:00", "2026-12-31T23:59:00.000000-00:01"]
 )
-def test_a_deadline_keeps_its_kind_and_instant(kind: WaitKind, text: str) -> None:
-    assert Deadline.of(kind, MIDNIGHT).encode() == {"until": text}
-    assert Deadline.decode({"until": text}) == Deadline(kind, MIDNIGHT, text)
+def test_the_deadlines_of_every_release_are_read(text: str) -> None:
+    assert step_codec.decode_deadline({"until": text}) == MIDNIGHT
 
 
-@pytest.mark.parametrize("text", ["2027-01-01T00:00:00.000000Z", "2027-01-01T00:00:00Z"])
-def test_a_deadline_of_an_early_release_has_no_kind(text: str) -> None:
-    assert Deadline.decode({"until": text}) == Deadline(None, MIDNIGHT, text)
-
-
-@pytest.mark.parametrize("record", [Deadline, GatherRecord])
+@pytest.mark.parametrize("decode", [step_codec.decode_deadline, GatherRecord.decode])
 @pytest.mark.parametrize(
     "value", [None, {"until": "soon"}, {"until": "2027-01-01T00:00:00Z", "more": 1}, {"parent": PARENT}]
 )
-def test_other_values_are_refused(record: type[Deadline | GatherRecord], value: object) -> None:
+def test_other_values_are_refused(decode, value: object) -> None:
     with pytest.raises(WrongFormat):
-        record.decode(value)
+        decode(value)
 
 
 @pytest.mark.parametrize(("fingerprint", "parent"), [(str(Fingerprint("a", "b")), f"{PARENT} a b 0 0"), ("", PARENT)])

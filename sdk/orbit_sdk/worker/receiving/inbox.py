@@ -38,9 +38,11 @@ class Inbox:
         self._ended.append((attempt, report))
         self.wake()
 
-    def report_step(self, attempt: Attempt, name: str, event: str, result: str | None) -> Future[None]:
+    def report_step(
+        self, attempt: Attempt, name: str, event: str, result: str | None, wait: str | None = None
+    ) -> Future[None]:
         """Queue a step's report, and return a future that is resolved when Orbit has committed it."""
-        report = StepReport(attempt, name, event, result)
+        report = StepReport(attempt, name, event, result, wait)
         self._steps.append(report)
         self.wake()
         return report.committed

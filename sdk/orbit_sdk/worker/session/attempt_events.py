@@ -3,7 +3,6 @@
 import json
 from typing import Any, NamedTuple
 
-from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.models.waits import describe_wait
 from orbit_sdk.worker.session.attempts import Attempt
 
@@ -41,10 +40,7 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
 
 
 def _wait_description(wait: dict[str, Any]) -> str:
-    # `until` can have an artificial UTC offset, such as -00:01, which records whether the task sleeps or waits for a
-    # signal. That offset would confuse a reader, so the time is shown in UTC.
-    until = format_instant(parse_instant(wait["until"])) if "until" in wait else None
-    return describe_wait(wait.get("signals", ()), children=wait.get("children", False), until=until)
+    return describe_wait(wait.get("signals", ()), children=wait.get("children", False), until=wait.get("until"))
 
 
 def lost_lease_fields(attempt: Attempt) -> dict[str, Any]:

@@ -126,24 +126,25 @@ class StepReport:
     `event` is one of these:
 
     - BEGUN: a step with `once=True` is about to run. `text` is the JSON declaration of its reconcile function, if any.
-    - DONE: a step has returned. `text` is its result as JSON.
+    - DONE: a step has returned. `text` is its result as JSON, and `wait` the kind of wait, if that is a deadline.
     - UNDONE: a step that had begun has had no effect.
     """
 
-    def __init__(self, attempt: Attempt, name: str, event: str, text: str | None) -> None:
+    def __init__(self, attempt: Attempt, name: str, event: str, text: str | None, wait: str | None = None) -> None:
         self.attempt = attempt
         self.attempt_id = attempt.attempt_id
         self.name = name
         self.event = event
         self.reconcile = text if event == "BEGUN" else None
         self._result = text if event == "DONE" else None
+        self._wait = wait
         self.committed: Future[None] = Future()
 
     def item(self) -> frames.StepItem:
         """Return the item of a `step` message."""
         step = self.attempt_id, self.attempt.fencing_token, self.name
         if self.event == "DONE":
-            return frames.StepDone(*step, result=frames.raw(self._result))
+            return frames.StepDone(*step, result=frames.raw(self._result), wait=self._wait)
         if self.event == "UNDONE":
             return frames.StepUndone(*step)
         reconcile = None if self.reconcile is None else msgspec.json.decode(self.reconcile, type=frames.Reconcile)

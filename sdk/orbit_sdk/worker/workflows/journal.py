@@ -12,7 +12,7 @@ BEGUN before a step with `once=True` runs.
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.encoding.values import marked
@@ -27,9 +27,14 @@ STEP_CHANGED = "STEP_CHANGED"
 _LIMIT = "STEP_LIMIT"
 _RESULT_LEVEL = 4  # How deeply a result is nested in the message `step`: {"items": [{"result": …}]}
 
-# Reports (name, event, JSON text): the result for DONE, and the declaration of a reconcile function for BEGUN.
-# The future resolves on commit, or raises the attempt's error.
-ReportStep = Callable[[str, str, str | None], Future[None]]
+
+class ReportStep(Protocol):
+    def __call__(self, name: str, event: str, text: str | None, wait: str | None = None, /) -> Future[None]:
+        """Report a step's event. The future resolves on commit, or raises the attempt's error.
+
+        `text` is JSON: the result for DONE, and the declaration of a reconcile function for BEGUN. `wait` is the kind
+        of wait whose deadline the result is.
+        """
 
 
 class Journal:
@@ -37,14 +42,15 @@ class Journal:
 
     def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
+        self.wait_kinds: dict[str, str] = {step["name"]: step["wait"] for step in recorded if step.get("wait")}
         self.is_resuming = bool(self.done)  # Earlier attempts have left records, and this one has added none.
         self._report = report
         self._numbers = numbers  # The Python types to which JSON numbers are decoded.
 
-    def record(self, name: str, result: Any) -> Work:
+    def record(self, name: str, result: Any, wait: step_codec.WaitKind | None = None) -> Work:
         """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
         text = _encoded(name, result)
-        yield self._report(name, "DONE", text)
+        yield self._report(name, "DONE", text, wait)
         self.is_resuming = False
         self.done[name] = decode(text, numbers=self._numbers)
         return self.done[name]

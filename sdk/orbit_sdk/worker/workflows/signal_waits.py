@@ -24,7 +24,6 @@ from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.journal import Journal
-from orbit_sdk.worker.workflows.step_codec import WaitKind
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Admit, Work
 
@@ -110,7 +109,7 @@ class SignalWaits:
         if is_named_after_signal:
             if seconds is None:
                 return None
-            return (yield from self._waits.deadline(name, seconds, WaitKind.SIGNAL))
+            return (yield from self._waits.deadline(name, seconds, "SIGNAL"))
         text = self._journal.done[name]["until"]
         return None if text is None else parse_instant(text)
 

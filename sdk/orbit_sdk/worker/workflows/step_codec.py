@@ -6,11 +6,7 @@ A *gather* submits child tasks and waits for them, and a *try* is one call of a 
 This module has the formats of the SDK's records, then tests that tell them from the results of real steps, and then the
 records' names. A name that contains a step's name uses a `digest` of it, so that its length is fixed.
 
-Two formats look odd. Stored records have them, and they keep some facts inside other members:
-
-- A deadline's UTC offset says what it belongs to: -00:00 for a sleep, and -00:01 for a wait for a signal. Release 1.0.0
-  wrote Z for both.
-- The record of a `ctx.gather` has the *fingerprint*, a digest of its children, after the task id in `parent`.
+The record of a `ctx.gather` has the *fingerprint*, a digest of its children, after the task id in `parent`.
 
 The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
 """
@@ -18,9 +14,8 @@ The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_re
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from datetime import datetime
-from enum import Enum, auto
-from typing import Any, Final, Self, TypeGuard
+from datetime import UTC, datetime
+from typing import Any, Final, Literal, Self, TypeGuard
 
 from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.limits import SIGNAL_PREFIX
@@ -29,18 +24,11 @@ from orbit_sdk.worker.workflows.exception_records import ExceptionRecord
 from orbit_sdk.worker.workflows.fingerprints import digest
 from orbit_sdk.worker.workflows.publishing import ChildOutcome
 
-
-class WaitKind(Enum):
-    """What a recorded deadline belongs to."""
-
-    SLEEP = auto()
-    SIGNAL = auto()
-
+WaitKind = Literal["SLEEP", "SIGNAL"]  # what a recorded deadline belongs to; Orbit stores it beside the record
 
 LAST_TRY: Final = "last"  # The value recorded for a step's failed try if the step is not tried again.
-_OFFSETS: Final = {WaitKind.SLEEP: "-00:00", WaitKind.SIGNAL: "-00:01"}
-_KINDS: Final = {offset: kind for kind, offset in _OFFSETS.items()}
-_DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
+# Stored deadlines of releases before 2.0 have one of two offsets.
+_DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|-00:0[01])")
 _PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")  # a task id, and the four parts of a fingerprint
 _GATHER_NAME: Final = re.compile(r"gather (?P<number>\d+)(?P<children> of \w{16})?(?P<scope>| in step \w{16})")
 
@@ -49,35 +37,18 @@ class WrongFormat(ValueError):
     """A stored value is not the kind of record that the caller expects."""
 
 
-@dataclass(frozen=True, slots=True)
-class Deadline:
-    """The end of a sleep, or the timeout of a wait for a signal."""
+def encode_deadline(until: datetime) -> dict[str, str]:
+    """Return the record of the end of a sleep, or of the timeout of a wait for a signal."""
+    return {"until": f"{until.astimezone(UTC):%Y-%m-%dT%H:%M:%S.%f}Z"}
 
-    kind: WaitKind | None  # None in a record of release 1.0.0, which does not say
-    until: datetime
-    text: str  # as stored
 
-    @classmethod
-    def of(cls, kind: WaitKind, until: datetime) -> Self:
-        offset = _OFFSETS[kind]
-        local = until.astimezone(datetime.strptime(offset, "%z").tzinfo)
-        return cls(kind, until, f"{local:%Y-%m-%dT%H:%M:%S.%f}{offset}")
-
-    def encode(self) -> dict[str, str]:
-        return {"until": self.text}
-
-    @classmethod
-    def decode(cls, value: object) -> Self:
-        if not _has_members(value, "until"):
-            raise WrongFormat("the record is not a deadline")
-        text = str(value["until"])
-        try:
-            until = parse_instant(text)
-        except ValueError as error:
-            raise WrongFormat(f"the deadline {error}") from error
-        match = _DEADLINE.fullmatch(text)
-        kind = _KINDS.get(match["offset"]) if match else None
-        return cls(kind, until, text)
+def decode_deadline(value: object) -> datetime:
+    if not _has_members(value, "until"):
+        raise WrongFormat("the record is not a deadline")
+    try:
+        return parse_instant(str(value["until"]))
+    except ValueError as error:
+        raise WrongFormat(f"the deadline {error}") from error
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from orbit_sdk.limits import WAIT_SIGNALS_MAX
 from orbit_sdk.worker.outcomes import Suspended
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.journal import Journal, kind_changed
-from orbit_sdk.worker.workflows.step_codec import Deadline, WaitKind
+from orbit_sdk.worker.workflows.step_codec import WaitKind, decode_deadline, encode_deadline
 from orbit_sdk.worker.workflows.work import Admit, Call, Work
 
 SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
@@ -36,9 +36,6 @@ class Waits:
         self.woken_at = task.available_at
         self._journal = journal
         self._now = now
-        # The recorded text of each deadline. Its UTC offset encodes the kind of wait (see `step_codec.Deadline`).
-        # Formatting the time again would lose that offset, so `suspended` sends Orbit the recorded text.
-        self._deadline_texts: dict[datetime, str] = {}
 
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
         """Suspend the task, or call `pause` if little time is left."""
@@ -50,7 +47,7 @@ class Waits:
             return
         if name not in self._journal.done:
             admit()
-        until = yield from self.deadline(name, seconds, WaitKind.SLEEP)
+        until = yield from self.deadline(name, seconds, "SLEEP")
         # If the server woke the task after the deadline, the sleep is over, even if the local clock is behind.
         seconds_left = 0.0 if self.woken_at >= until else (until - self._now()).total_seconds()
         if seconds_left >= SHORT_SECONDS:
@@ -69,7 +66,7 @@ class Waits:
         if until is not None:
             pending_until = parse_instant(self.pending["until"]) if "until" in self.pending else until
             earliest = min(until, pending_until, self._now() + LONGEST_WAIT)
-            self.pending["until"] = self._deadline_texts.get(earliest) or format_instant(earliest)
+            self.pending["until"] = format_instant(earliest)
         if signals:
             distinct = dict.fromkeys([*self.pending.get("signals", ()), *signals])
             self.pending["signals"] = list(distinct)[:WAIT_SIGNALS_MAX]
@@ -81,9 +78,7 @@ class Waits:
         """Return the deadline of a wait. The first attempt that reaches the wait computes and records it."""
         if name not in self._journal.done:
             until = self._now() + timedelta(seconds=seconds)
-            yield from self._journal.record(name, Deadline.of(kind, until).encode())
-        deadline = self._journal.read(name, Deadline.decode)
-        if deadline.kind not in (None, kind):  # The records of release 1.0.0 have no kind.
+            yield from self._journal.record(name, encode_deadline(until), kind)
+        if self._journal.wait_kinds.get(name, kind) != kind:  # The records of release 1.0.0 have no kind.
             raise kind_changed(name)
-        self._deadline_texts[deadline.until] = deadline.text
-        return deadline.until
+        return self._journal.read(name, decode_deadline)

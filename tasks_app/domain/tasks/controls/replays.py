@@ -139,7 +139,7 @@ def replay(
         before_insert=mark_source,
         after_insert=inherit,
         handler_ref=handler_ref,
-        fencing_token=restored.token_of_replay(source),  # 0, unless the work may have been done before a restore
+        restored_at=restored.mark_of_replay(source),  # 0, unless the work may have been done before a restore
         if_held=IfHeld.REFUSE,  # if another task has the unique key
         resumes_sequence=sequences.halts(source),
     )

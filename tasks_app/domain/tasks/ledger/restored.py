@@ -63,7 +63,7 @@ def must_not_start(row: TaskRow) -> bool:
     return row.may_have_run and row.retry_mode == RetryMode.NEVER and not row.attempts
 
 
-def token_of_replay(source: Task) -> int:
+def mark_of_replay(source: Task) -> int:
     """Returns the time of the recovery that marks a replay of `source`, or 0.
 
     The replay inherits the mark if its own work may have been done after the backup. There are two such cases. If

@@ -177,7 +177,7 @@ def _note_new_task(
     snapshot.debounce_groups.add(new)
     snapshot.unique_keys.add(submission.request, receipt, ends_at_once=False, may_borrow=submission.resumes_sequence)
     # Work that may have run before a restore, and is not safe to repeat, becomes UNKNOWN on arrival (`inserts.py`).
-    is_in_doubt = new.submission.fencing_token and task.retry.mode != RetryMode.SAFE
+    is_in_doubt = new.submission.restored_at and task.retry.mode != RetryMode.SAFE
     if is_in_doubt and task.state is TaskState.READY:
         snapshot.unique_keys.note_unknown(task.task_id)
     return new
@@ -255,11 +255,11 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
     if submission.request.restore_token is not None:
         # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
         token = min(int(submission.request.restore_token), tx.now_us)
-        return replace(submission, fencing_token=max(token, submission.fencing_token))
+        return replace(submission, restored_at=max(token, submission.restored_at))
     parent = snapshot.parents.get(submission.request.parent_task_id or "")
     if parent is None or parent.restored_at is None:
         return submission
-    return replace(submission, fencing_token=parent.restored_at)
+    return replace(submission, restored_at=parent.restored_at)
 
 
 def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:

@@ -114,8 +114,7 @@ def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
 
 def _may_move_on_arrival(new: NewTask) -> bool:
     """Whether the task may change its state in the transaction that inserts it."""
-    # A new task has a fencing token above 0 only if it may have run before a restore.
-    follows_restore = bool(new.submission.fencing_token or new.submission.recovered_id)
+    follows_restore = bool(new.submission.restored_at or new.submission.recovered_id)
     return new.canceled_by is not None or new.has_expired or follows_restore
 
 
@@ -271,8 +270,8 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
         "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
         "attempts": 0,
         "losses": 0,
-        "fencing_token": submission.fencing_token,
-        "restored_at": submission.fencing_token or None,
+        "fencing_token": submission.restored_at,
+        "restored_at": submission.restored_at or None,
         "yields": 0,
         "yieldable": True,
         # ON_REQUEST is stored as NEVER with a flag (`retries.mode_of`).

@@ -56,7 +56,7 @@ def _may_run(new: NewTask) -> bool:
     A task that arrives canceled or expired normally ends at once. If it arrives with a fencing token, however, it may
     have run before a restore. It then becomes UNKNOWN, and needs a place because an operator may retry it.
     """
-    ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.fencing_token
+    ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.restored_at
     return not ends_at_once
 
 

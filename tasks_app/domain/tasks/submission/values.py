@@ -54,7 +54,7 @@ class Submission:
     before_insert: Callable[[Tx, TaskView], None] | None = None
     after_insert: Callable[[Tx, TaskView], None] | None = None
     handler_ref: int | None = None  # overrides the handler's integer ID, for a replay that inherits recorded steps
-    fencing_token: int = 0  # 0, or the time of a recovery, which marks that the task may have run before the restore
+    restored_at: int = 0  # 0, or the time of a recovery, which marks that the task may have run before the restore
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # Its delay and deadline count from acceptance, despite `enqueued_at`.

@@ -20,6 +20,7 @@ class Burst(models.Model):
 
     class Meta:
         db_table = "orbit_burst"
+        indexes = [models.Index(fields=["task_id"], name="burst_by_task")]
         default_permissions = ()
 
     def __str__(self) -> str:

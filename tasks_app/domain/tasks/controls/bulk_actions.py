@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
-from django.db.models import Q
+from django.db.models import Exists, OuterRef, Q
 
 from tasks_app.databases.transactions import is_database_unavailable
 from tasks_app.domain.audit import Actor
@@ -23,10 +23,15 @@ from tasks_app.domain.tasks.workflows import trees
 from tasks_app.domain.tasks.workflows.trees import Cancellations, Outcome
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
-from tasks_app.models import Operation
+from tasks_app.models import Burst, Operation, Task
 from tasks_app.states import REPLAYABLE, TaskState
 
 TRANSACTION_TASKS_MAX: Final = 50
+# Retention keeps a debounce group's row while its newest task can be replayed, so any other task has had a later call.
+_HAS_LATER_CALL: Final = Q(is_debounced=True) & ~Exists(Burst.objects.filter(task_id=OuterRef("pk")))
+_REPLAYS_OUTDATED_CALL: Final = Q(first_task_id__isnull=False) & Exists(
+    Task.objects.filter(_HAS_LATER_CALL, pk=OuterRef("first_task_id"))
+)
 
 Selection = Mapping[str, int | None]  # in order: each task's ID, and the revision that it must have, if any
 Result = Receipt | Outcome | OrbitError | None  # of a replay, of a cancel, of a refusal, and of any other success
@@ -107,8 +112,10 @@ class Replay(Verb):
     """Replays the tasks. The idempotency key of each replay is `key_prefix` and the ID of its original."""
 
     STATES = REPLAYABLE
-    # Replaying superseded tasks would run every call of a debounce group.
-    ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~replays.WAS_UNDONE
+    # Replaying an earlier call of a debounce group would overwrite the work of the latest one.
+    ELIGIBLE = Q(replayed_as=None, dismissed_at=None, superseded_by=None) & ~(
+        replays.WAS_UNDONE | _HAS_LATER_CALL | _REPLAYS_OUTDATED_CALL
+    )
 
     actor: Actor | None
     reason: str | None

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from django.conf import settings
+from django.db.models import Q
 
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
@@ -18,6 +19,7 @@ from tasks_app.domain.upkeep.retention import queries
 from tasks_app.domain.upkeep.retention.kind import Found, Kind, Scan, assumed_now
 from tasks_app.instants import from_datetime
 from tasks_app.models import Burst, PlanFiring, Task, UniqueKey
+from tasks_app.states import REPLAYABLE
 
 
 def expiring_by_age(
@@ -61,12 +63,14 @@ def deleting_from(table: str, id_column: str, where: str = queries.ANY_ROW) -> C
 
 def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: str, id_column: str) -> Kind:
     """Defines a kind of row that names the newest task of a debounce key or unique key, until that task has ended."""
+    # A bulk replay takes a debounced task only if such a row names it.
+    kept_states = sorted(REPLAYABLE) if model is Burst else []
 
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         # The IDs are hashes, so the whole table is read. It holds little more than the keys that are in use.
         sql = f"SELECT {id_column}, task_id FROM {table} WHERE {id_column} > %s ORDER BY {id_column} LIMIT {size}"
         rows = tx.rows(sql, [after])
-        return Found(_of_tasks_ended_before(rows, cutoff), queries.last_id_if_full(rows, size))
+        return Found(_of_tasks_ended_before(rows, cutoff, kept_states), queries.last_id_if_full(rows, size))
 
     def delete(tx: Tx, row_ids: Sequence[str], cutoff: int) -> int:
         # The rows are checked again under their locks, because a submit may have reused one for a new task.
@@ -75,7 +79,7 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
         task_ids = [task_id for _, task_id in rows if task_id is not None]
         needed = _following_unfinished_task(task_ids) if model is Burst else with_key_of_stopping_task(tx, task_ids)
         unneeded_rows = [(row_id, task_id) for row_id, task_id in rows if task_id not in needed]
-        expired_ids = _of_tasks_ended_before(unneeded_rows, cutoff)
+        expired_ids = _of_tasks_ended_before(unneeded_rows, cutoff, kept_states)
         return queries.delete_rows(tx, table, id_column, expired_ids) if expired_ids else 0
 
     return Kind(name, lambda: 0, find, delete)  # The period is 0 days, so `cutoff` is the present.
@@ -89,11 +93,14 @@ def _following_unfinished_task(task_ids: Sequence[str]) -> set[str]:
     return {task_id for task_id, earlier_id in earlier_ids.items() if earlier_id in unfinished}
 
 
-def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int) -> list[str]:
-    """Takes pairs of a row's ID and a task's ID, and returns the rows whose task ended before the cutoff or is gone."""
-    tasks = with_ids(Task, [task_id for _, task_id in rows if task_id is not None]).exclude(finished_at__lt=cutoff)
-    unfinished_at_cutoff = set(tasks.values_list("pk", flat=True))
-    return [row_id for row_id, task_id in rows if task_id not in unfinished_at_cutoff]
+def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int, kept_states: Sequence[str]) -> list[str]:
+    """Takes pairs of a row's ID and a task's ID, and returns the rows whose task ended before the cutoff or is gone.
+
+    A task in one of `kept_states` keeps its row.
+    """
+    tasks = with_ids(Task, [task_id for _, task_id in rows if task_id is not None])
+    kept = set(tasks.filter(~Q(finished_at__lt=cutoff) | Q(state__in=kept_states)).values_list("pk", flat=True))
+    return [row_id for row_id, task_id in rows if task_id not in kept]
 
 
 def find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Found:

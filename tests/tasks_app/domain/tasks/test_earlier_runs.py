@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
+from tasks_app.domain.tasks.controls.bulk_replay import ReplayCriteria, replay_many
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
-from tasks_app.states import Finding, TaskState
+from tasks_app.states import REPLAYABLE, Finding, TaskState
 from tests.support.domain.consistency import assert_sound
 from tests.support.domain.debounce import MINUTE, ready
 from tests.support.domain.inquiries import RECONCILES, Worker, let_pass
@@ -100,6 +101,37 @@ class TestDebounce:
         assert startable(tenant) == []
         f.wait(parent, children=True)
         only(tenant, child)
+
+
+def replay_all(tenant: Tenant, key: str = "all") -> list[str]:
+    """Returns the originals that a bulk replay selects, after retention has deleted the bursts that it may."""
+    prune("bursts")
+    items = replay_many(tenant.principal, ReplayCriteria(tenant.queue_id, REPLAYABLE), key=key, is_over=lambda: False)
+    return [item.source_task_id for item in items]
+
+
+class TestBulkReplayOfDebouncedTasks:
+    @pytest.fixture
+    def old(self, tenant: Tenant) -> str:
+        f.finish(offer := only(tenant, ready(tenant)), Report.FAILED)
+        return f.id_of(offer)
+
+    @pytest.mark.each_engine
+    def test_it_does_not_undo_a_later_call(self, tenant: Tenant, old: str):
+        f.finish(only(tenant, ready(tenant)))
+        assert replay_all(tenant) == []
+        assert (f.state(old), f.row(old).superseded_by) == (S.FAILED, None)
+
+    def test_it_takes_only_the_last_of_several_failed_calls(self, tenant: Tenant, old: str):
+        f.finish(latest := only(tenant, ready(tenant)), Report.FAILED)
+        assert replay_all(tenant) == [f.id_of(latest)]
+
+    def test_it_takes_a_failed_replay_until_there_is_a_later_call(self, tenant: Tenant, old: str):
+        for key in ("first", "second"):
+            assert replay_all(tenant, key) == [old]
+            f.finish(only(tenant, old := f.row(old).replayed_as), Report.FAILED)
+        ready(tenant)
+        assert replay_all(tenant) == []
 
 
 class TestUnique:

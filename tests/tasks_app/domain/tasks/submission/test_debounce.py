@@ -296,18 +296,21 @@ def bursts_kind() -> retention.Kind:
     return next(one for one in retention.kinds() if one.name == "bursts")
 
 
-def test_retention_removes_the_bursts_whose_task_has_ended_or_is_gone(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+def test_retention_removes_the_bursts_whose_task_succeeded_or_is_gone(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(pacing, "FIRST_READ_ROWS", 2)
-    waiting, *ended = f.submit_together(tenant, *[{"debounce": Debounce(f"k{n}", 60_000)} for n in range(4)])
-    for task_id in ended:
-        f.cancel(tenant, task_id)
+    for number in range(3):
+        ready(tenant, Debounce(f"k{number}", 60_000))
+    for offer in f.run_all(tenant, 3):
+        f.finish(offer)
+    waiting = debounced(tenant)
     Burst.objects.create(burst_id="f" * 32, task_id="0" * 32, began_at=0)
     assert sum(batch.rows for batch in retention.run(bursts_kind())) == 4
     assert [burst.task_id for burst in Burst.objects.all()] == [waiting]
 
 
 def test_retention_keeps_a_row_that_a_new_burst_has_taken_since_it_was_found(tenant: Tenant):
-    f.cancel(tenant, debounced(tenant))
+    ready(tenant)
+    f.finish(*f.run_all(tenant, 1))
     found = list(Burst.objects.values_list("pk", flat=True))
     debounced(tenant)
     assert run_transaction(lambda tx: bursts_kind().delete(tx, found, tx.now_us)) == 0

@@ -76,12 +76,14 @@ class _Calls:
     def add(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Check and build a call. Raises TypeError or ConfigError."""
         task = self._task
-        result = building.new_result(task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
+        as_given = encoded(task, Call(list(args), dict(kwargs), task.priority))
+        result = building.result_of_call(task, "", as_given, self._backend.alias)
         args, kwargs = result.args, result.kwargs  # as the task will receive them
         submissions.check_arguments(task, self._backend, args, kwargs)
         key, is_new = self._builder.key(args, kwargs, (args, kwargs), for_outbox=self._uses_outbox)
         reference = reference_of(key) if self._uses_outbox else None
-        payload = encoded(task, Call(args, kwargs, task.priority, reference)).as_payload()
+        call = Call(args, kwargs, task.priority, reference)
+        payload = (encoded(task, call) if as_given.typed else call).as_payload()  # Other arguments are JSON already.
         template = self._builder.template(args, kwargs)
         if self._uses_outbox and not self._outgoing:  # Later calls differ only in keys, which are checked already.
             check_submission(template)

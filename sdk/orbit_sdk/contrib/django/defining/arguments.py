@@ -4,7 +4,6 @@ An argument that is not JSON, such as a date, is converted according to the func
 these arguments, so that they can be restored.
 """
 
-from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -28,7 +27,7 @@ def encoded(task: "DjangoTask", call: Call) -> Call:
     """Return the call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
     try:
         # `payload` returns the converted `args` and `kwargs`, and `typed` if any argument needed converting.
-        return replace(call, **types_of(task).payload(call.args, call.kwargs))
+        return Call(**types_of(task).payload(call.args, call.kwargs), priority=call.priority, reference=call.reference)
     except InvalidRequest as error:
         raise TypeError(f"{task.module_path}: {str(error).removeprefix('payload.')}") from None
 

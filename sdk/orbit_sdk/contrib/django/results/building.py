@@ -86,10 +86,10 @@ def new_result(
 ) -> OrbitTaskResult:
     """Return a READY result, with the arguments as the task will receive them. Raises TypeError or ValueError."""
     call = encoded(task, Call(list(args), dict(kwargs), task.priority))  # the call as it would be stored
-    return _result_of_call(task, result_id, call, alias)
+    return result_of_call(task, result_id, call, alias)
 
 
-def _result_of_call(
+def result_of_call(
     task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
 ) -> OrbitTaskResult:
     """Return a READY result for a call in its stored form, with the arguments converted to their declared types.
@@ -125,7 +125,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     if offered.sensitive:
         offered_options["sensitive"] = True
     result_id = call.reference or offered.task_id
-    result = _result_of_call(_with_options(task, **offered_options), result_id, call, alias, must_fit=True)
+    result = result_of_call(_with_options(task, **offered_options), result_id, call, alias, must_fit=True)
     now = timezone.now()
     result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
     set_tags(result, offered.tags)
@@ -381,7 +381,7 @@ def _stored_result(alias: str, result_id: str, handler: str, version: str, paylo
     # Django's priority is stored in the payload, so it is unknown for a sensitive task.
     options = {"sensitive": True} if payload is _HIDDEN_PAYLOAD else {"priority": call.priority}
     task = _with_options(task, backend=alias, **options)
-    return _result_of_call(task, result_id, call, alias)
+    return result_of_call(task, result_id, call, alias)
 
 
 def _enqueue_values_of_entry(entry: "OutboxEntry") -> dict[str, Any]:

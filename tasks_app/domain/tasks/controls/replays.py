@@ -48,6 +48,7 @@ from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.tags import decode_tags
+from tasks_app.shared.task_fields import stored_options
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
@@ -182,14 +183,11 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
         priority=priority,
         delay_ms=delay_ms,
         expires_in_ms=_expires_in_ms(task),
-        attempt_timeout_ms=task.attempt_timeout_ms,
         retry=retry,
         resource_key=None if task.resource is None else task.resource.resource_key,
-        fairness_key=task.fairness_key,
-        unique_key=unique_key,
-        sequence_key=task.sequence_key,
         sequence_on_failure=CONTINUE if task.sequence_continues else None,
         sensitive=bool(task.is_sensitive),
+        **stored_options(task) | {"unique_key": unique_key},
     )
 
 

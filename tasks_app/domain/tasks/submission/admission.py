@@ -52,6 +52,7 @@ from tasks_app.rules.submission_request import (
     time_of_call,
 )
 from tasks_app.shared.tags import decode_tags, tags_of_child
+from tasks_app.shared.task_fields import stored_options
 from tasks_app.states import Policy, RetryMode, TaskState
 
 
@@ -395,19 +396,16 @@ def _build_task(
         state=TaskState.READY if available_at <= tx.now_us else TaskState.SCHEDULED,
         available_at=available_at,
         deadline_at=deadline_at,
-        attempt_timeout_ms=request.attempt_timeout_ms,
         resource_key=request.resource_key,
         plan_id=submission.plan_id,
         parent_task_id=request.parent_task_id,
         created_at=tx.now_us,
         updated_at=tx.now_us,
         retry=request.retry,
-        fairness_key=_fairness_key(request, parent),
-        unique_key=request.unique_key,
-        sequence_key=request.sequence_key,
         sequence_continues=request.sequence_on_failure == CONTINUE or None,  # stored as NULL instead of False
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
         tags=_tags(submission, parent),
+        **stored_options(request) | {"fairness_key": _fairness_key(request, parent)},
     )
 
 

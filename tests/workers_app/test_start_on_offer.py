@@ -25,8 +25,14 @@ def test_what_needs_care_is_offered_and_started_in_two_steps(node: Node, setting
     assert worker.status("start", offer) == "STARTED"
 
 
-def test_strict_namespaces_keep_what_may_have_to_yield_unstarted(strict: Node) -> None:
-    assert "started" not in strict.worker(start_on_offer=True).claim(retry=SAFE)
+@pytest.mark.parametrize(("reserve", "kept_slots", "is_started"), [(0, 0, True), (2, 0, False), (0, 1, False)])
+def test_strict_namespaces_keep_only_what_may_have_to_yield_unstarted(
+    strict: Node, reserve: int, kept_slots: int, is_started: bool
+) -> None:
+    worker = strict.worker(capacity=4, start_on_offer=True, normal_reserved_slots=kept_slots)
+    worker.request("resize", capacity=4, reserve=reserve)
+
+    assert ("started" in worker.claim(retry=SAFE)) is is_started
 
 
 def test_an_attempt_that_was_sent_counts_when_its_worker_dies(node: Node) -> None:

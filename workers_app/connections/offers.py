@@ -70,8 +70,7 @@ class Offers:
         self._on_released = on_released
         self._capabilities = opened.capabilities  # (name, version) by handler id
         self._is_strict = self.claimant.policy is Policy.STRICT
-        # In a STRICT namespace a claim only reserves tasks, so that a more urgent one can still replace them.
-        self._starts_on_offer = hello.start_on_offer and not self._is_strict
+        self._starts_on_offer = hello.start_on_offer
         self._is_stopped = False
         self._unsent = OfferQueue(send=self._send_offer, on_stopped=self.request_tasks)
         self._background = Background()
@@ -141,7 +140,10 @@ class Offers:
 
         A claim may not do so for a silent worker, whose machine may be down: each offer would use up an attempt.
         """
-        return self._attempts.starter if self._starts_on_offer and not self.is_worker_silent else None
+        # In a STRICT namespace, a task that may have to wait for a slot must be able to yield to a more urgent one.
+        may_have_to_yield = self._is_strict and bool(self.reserve or self.capacity.normal_reserved_slots)
+        may_start = self._starts_on_offer and not self.is_worker_silent and not may_have_to_yield
+        return self._attempts.starter if may_start else None
 
     # -- Silence
 

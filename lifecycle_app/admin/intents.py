@@ -37,6 +37,7 @@ index.add_tile(
     _("Operations with an unknown outcome"),
     unknown_intents,
     "lifecycle_app.operationintent",
+    "?state__exact=UNKNOWN",
     explanation=_("These download operations may or may not have reached the upstream."),
     is_optional=True,
 )

@@ -57,10 +57,10 @@ class AuditEntryAdmin(OrbitModelAdmin):
     list_select_related = ("namespace__application",)
     list_filter = (ActorKindFilter, filters.CreatedFilter)
     list_filter_submit = True
-    search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=request_id")
-    search_help_text = _("Exact object ID, username, credential ID, action or request ID")
-    unindexed_search = ("=actor", "=action", "=request_id")  # the search fields that need such a scan
-    indexed_search_label = _("Object ID, or changes by users and commands")
+    search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=reason", "=request_id")
+    search_help_text = _("Exact object name or ID, username, credential ID, action, reason or request ID")
+    unindexed_search = ("=actor", "=action", "=reason", "=request_id")  # the search fields that need such a scan
+    indexed_search_label = _("Object, or changes by users and commands")
     # Showing `data["answer"]` needs the right to read payloads. It is the response of the external service that
     # `lifecycle_app` calls.
     payload_members = {"data": "answer"}
@@ -99,12 +99,12 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return _with_caption(entry.actor_link or clipped(entry.actor), entry.get_actor_kind_display())
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Adds a search by actor or action among the entries of users and commands.
+        """Adds a search by an object's name, and one by actor or action among the entries of users and commands.
 
         Entries of users and commands have their own index, so a search finds them however old they are.
         """
         by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
-        return [*super().indexed_conditions(request, term), by_people]
+        return [*super().indexed_conditions(request, term), by_people, *audit_references.about_named(request, term)]
 
     def routes(self) -> list[Route]:
         return [("export/<slug:form>/", require_GET(self.export_view), "tasks_app_auditentry_export")]

@@ -37,6 +37,17 @@ def test_refusals_are_shown_in_the_readers_language(world: World, client_of, lan
     assert response.status_code == 403 and denied in response.content.decode()
 
 
+def test_the_errors_of_a_url_and_of_json_are_translated(world: World, client_of):
+    client = client_of("admin", language="zh-hans")
+    for name, target, values in (
+        ("namespace.add-webhook", world.namespace(), {"url": "example.com"}),
+        ("namespace.add-webhook", world.namespace(), {"url": "https://example.com/#top"}),
+        ("task.signal", world.waiting(), {"payload": "{a: 1}"}),
+    ):
+        ((error,),) = send(client, name, target, **values).context["form"].errors.values()
+        assert not re.search("must|Expecting", error)
+
+
 def test_states_in_a_sentence_are_those_of_the_site():
     error = FailedPrecondition("a task that is RUNNING cannot be replayed")
     assert in_chinese(error) == "任务处于“运行中”状态，不能重放"

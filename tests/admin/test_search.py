@@ -164,6 +164,17 @@ class TestEverythingThatPagesShow:
         entries = listed(viewer, f"?q={credential_id}", "auditentry").result_list
         assert {"credential.issue", "task.cancel"} <= {entry.action for entry in entries}
 
+    def test_the_audit_log_finds_an_objects_name_and_a_reason(self, world: World, operator):
+        plan = world.plan()
+        send(operator, "plan.pause", plan, reason="节假日")
+        for term in (plan.name, "节假日"):
+            entries = listed(operator, "?" + urlencode({"q": term}), "auditentry").result_list
+            assert entries[0].action == "plan.pause" and {entry.object_id for entry in entries} == {plan.pk}
+
+    def test_a_viewer_is_told_that_arguments_were_not_searched(self, world: World, viewer):
+        world.failed(payload='"initech"')
+        assert "permission to search in arguments" in text(viewer.get(TASKS + "?q=initech"))
+
     def test_the_first_page_has_the_indexed_matches_beyond_its_scan(self, world: World, operator, monkeypatch):
         monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 2)
         unscanned, keyed = world.ready(payload='"acme"'), world.ready(key="acme-1")

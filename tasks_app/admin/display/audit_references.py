@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from django.apps import apps
 from django.contrib import admin
+from django.db.models import F, Q
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest
 from django.utils.html import format_html
@@ -52,6 +53,20 @@ def links(request: HttpRequest, references: Iterable[Reference]) -> dict[Referen
                 '<a class="orbit-link" href="{}">{}</a>', address, clipped(name or pk)
             )
     return found
+
+
+def about_named(request: HttpRequest, name: str) -> list[Q]:
+    """Matches the entries whose object `links` shows with this name. Large tables, such as of tasks, are not read."""
+    conditions = []
+    for object_type in _TYPES.keys() - {"bulk", "task", "worker_session"}:
+        model_name, name_lookup = _TYPES[object_type]
+        page: Any = admin.site.get_model_admin(apps.get_model(model_name))
+        if page.has_view_permission(request):
+            shown = F(name_lookup) if isinstance(name_lookup, str) else name_lookup
+            rows = page.get_queryset(request).alias(shown=shown).filter(shown=name)
+            if ids := [str(pk) for pk in rows.order_by().values_list("pk", flat=True)]:
+                conditions.append(Q(object_type=object_type, object_id__in=ids))
+    return conditions
 
 
 def type_label(object_type: str) -> str:

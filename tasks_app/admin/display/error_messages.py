@@ -70,6 +70,8 @@ MESSAGES: Final = (
     gettext_noop("only a step result that an operator entered can be corrected"),
     gettext_noop("only the steps of a dead letter can be corrected"),
     gettext_noop("no such webhook"),
+    gettext_noop("must be http://host/… or https://host/…, ASCII, at most %(most)s characters"),
+    gettext_noop("must not contain a user name, password or fragment"),
     gettext_noop("this form has already created its webhook; rotate the secret if you did not save it"),
     gettext_noop("the namespace has reached its limit of %(most)s webhooks"),
     gettext_noop("an operator who is restricted to specific applications cannot change their quotas"),
@@ -80,6 +82,15 @@ MESSAGES: Final = (
     gettext_noop("%(field)s: must be %(lowest)s to %(highest)s"),
     gettext_noop("is not valid JSON (line %(line)s, column %(column)s): %(fault)s"),
     gettext_noop("must be a single JSON value with nothing after it"),
+)
+# The most common faults that Python's JSON parser reports.
+_JSON_FAULTS: Final = (
+    gettext_noop("Expecting value"),
+    gettext_noop("Expecting property name enclosed in double quotes"),
+    gettext_noop("Expecting ':' delimiter"),
+    gettext_noop("Expecting ',' delimiter"),
+    gettext_noop("Unterminated string starting at"),
+    gettext_noop("Invalid control character at"),
 )
 # A regular expression for each message, in which each `%(name)s` has become a group with that name.
 _PATTERNS: Final = {
@@ -112,9 +123,11 @@ def translate(message: str) -> str:
 def _shown(name: str, part: str) -> str:
     """Returns the text for the placeholder `name`, which has matched `part` of a message.
 
-    Only a task state is translated. If its label has no translation, as in English, the API's name, such as FAILED, is
-    kept.
+    Only a fault in JSON and a task state are translated. If a state's label has no translation, as in English, the
+    API's name, such as FAILED, is kept.
     """
+    if name == "fault" and part in _JSON_FAULTS:
+        return gettext(part)
     if name != "state" or part not in TaskState.values:
         return part
     label = TaskState(part).label

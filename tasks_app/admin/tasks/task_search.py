@@ -90,6 +90,8 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
         if value := argument_search.value_of_named(listing.query.strip()):  # The term has the form `name=value`.
             offer = gettext("Search for “%(value)s” to include positional arguments.") % {"value": value}
             notes.insert(0, _search_link(listing, offer, value, _ARGUMENT_MODE))
+    if not _may_read_contents(request):
+        notes.append(gettext("You do not have permission to search in arguments or error messages."))
     return [*notes, gettext("To find all tasks of one order or user, give them a tag such as “order:22”.")]
 
 

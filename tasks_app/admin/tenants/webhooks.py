@@ -20,6 +20,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminTextInputWidget
 
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.display import error_messages
 from tasks_app.admin.forms import fields
 from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.lists.filters import OnlyFilter
@@ -74,7 +75,7 @@ class WebhookForm(ActionForm):
 
     def clean(self) -> None:
         if "url" in self.cleaned_data and (fault := webhooks.url_fault(self.cleaned_data["url"])):
-            self.add_error("url", fault)
+            self.add_error("url", error_messages.translate(fault))
 
 
 class ResumeForm(ActionForm):

@@ -40,7 +40,6 @@ MESSAGES: Final = (
     gettext_noop("its worker reported success after the lease expired; resolve the task individually"),
     gettext_noop("only a FAILED task can be dismissed; this one is %(state)s"),
     gettext_noop("only a delayed or retrying task can be run now; this one is %(state)s"),
-    gettext_noop("the task was canceled before it left the outbox, and will not run"),
     gettext_noop("the task waits for an earlier task of its sequence"),
     gettext_noop("the task has run or changed since it was selected"),
     gettext_noop("the task's own code waits for a time, a signal or child tasks, and would only wait again"),

@@ -336,7 +336,7 @@ def test_the_relay_in_a_server_sends_and_prunes_tags(node, packing):  # noqa: F8
     packing.enqueue(1)
 
     node.send()
-    node.delete([OutboxEntry.objects.get(state="SENT").pk])
+    node._table.delete([OutboxEntry.objects.get(state="SENT").pk])
 
     assert (TaskTag.objects.get().tag, OutboxTag.objects.count()) == ("order:1", 0)
 

@@ -72,6 +72,17 @@ def test_replaying_the_parts_and_then_the_flow_repeats_no_successful_part(end: A
     assert (project.orbit.get_task(replay_id).result, sorted(project.runs)) == ("c", list(runs))
 
 
+def test_canceling_a_replayed_flow_cancels_its_replayed_parts() -> None:
+    project = Project()
+    project.fail()
+    project.replay_parts(project.flow_id)
+
+    project.app.get_result(project.replay(project.flow_id)).cancel()
+    project.run()
+
+    assert sorted(project.runs) == list("ab")
+
+
 def test_a_flow_replayed_before_its_parts_fails_and_can_still_be_resumed() -> None:
     project = Project()
     project.fail()

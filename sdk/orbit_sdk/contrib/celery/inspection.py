@@ -81,11 +81,9 @@ def nodes() -> list[Node]:
         node.queues.update(description["queues"])
         node.tasks.update(description["tasks"])
         node.concurrency += description["concurrency"]
-        # A row that release 1.6.0 stored has neither the worker's processes nor its start.
-        node.processes += description.get("processes", ())
-        started_at = description.get("started_at", worker.seen_at)
-        node.uptime = max(node.uptime, round(time.time() - started_at))
-        node.in_hooks.update(description.get("in_hooks", {}))
+        node.processes += description["processes"]
+        node.uptime = max(node.uptime, round(time.time() - description["started_at"]))
+        node.in_hooks.update(description["in_hooks"])
     return list(node_by_name.values())
 
 

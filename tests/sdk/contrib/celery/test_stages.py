@@ -1,10 +1,10 @@
-"""Each event in each stage of a delivery, also on rows that are shared with a process of 1.7.0."""
+"""Each event in each stage of a delivery, also on rows that are shared with a process of the last release."""
 
 from contextlib import ExitStack
 
 import pytest
 
-from tests.releases.deployment import checkout_of
+from tests.releases.deployment import LATEST, checkout_of
 from tests.sdk.contrib.celery.stages_project import TASKS
 from tests.support import engine
 from tests.support.sdk.celery_project import celery_project
@@ -61,8 +61,8 @@ def current(project):
 
 @pytest.fixture(scope="module")
 def released(project):
-    process = project.web(PYTHONPATH=str(checkout_of("3a63b9d") / "sdk"))
-    assert process("VERSION") == "1.7.0"
+    process = project.web(PYTHONPATH=str(checkout_of(LATEST) / "sdk"))
+    assert process("deliveries.__file__").startswith(str(checkout_of(LATEST)))
     return process
 
 

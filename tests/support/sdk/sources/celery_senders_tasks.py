@@ -133,7 +133,8 @@ def level_with(priority, **conf):
 
 
 def add_workers():
-    description = json.dumps({"queues": ["celery"], "tasks": ["one"], "concurrency": 2})
+    status = {"processes": [], "started_at": time.time(), "in_hooks": {}}
+    description = json.dumps({"queues": ["celery"], "tasks": ["one"], "concurrency": 2, **status})
     for host in "ab":
         Worker.objects.create(name=f"celery@{host}:1", description=description, seen_at=time.time() + 3600)
 

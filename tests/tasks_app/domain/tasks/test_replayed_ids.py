@@ -53,6 +53,17 @@ def test_the_cancel_of_a_tree_covers_the_children_of_the_original_and_of_the_rep
     assert f.row(latest).cancel_requested_at is not None
 
 
+def test_the_cancel_of_a_replayed_parent_covers_a_child_that_was_replayed_before_it(tenant: Tenant):
+    parent = f.running(tenant)
+    child = f.submit_child(tenant, parent)
+    f.finish(f.run_one(tenant), Report.FAILED)
+    f.finish(parent, Report.FAILED)
+    for task in (child, parent):
+        replay(tenant, task)
+    cancel_task(tenant.principal, f.row(parent).replayed_as, Cancel(SYSTEM, scope=Scope.TREE))
+    assert f.state(f.row(child).replayed_as) == S.CANCELED
+
+
 def test_a_cancel_with_a_revision_from_before_the_replay_is_a_conflict(tenant: Tenant):
     original = f.in_state(tenant, S.CANCELED)
     seen = f.row(original).revision

@@ -9,7 +9,6 @@ from orbit_sdk.contrib.celery import deliveries, revocations
 from orbit_sdk.contrib.celery.deliveries import Ending
 from orbit_sdk.contrib.celery.identity import Identity, this_process
 from orbit_sdk.contrib.celery.models import Delivery, State
-from orbit_sdk.shared.version import VERSION
 
 this_process.identity = Identity("celery@host", 1)
 ATTEMPT = SimpleNamespace(task=SimpleNamespace(task_id="task"), attempt=1, fencing_token="1")
@@ -36,12 +35,6 @@ EVENTS = {
     "cancel": lambda row: deliveries.leave_queue([row]),
     "end_canceled": lambda row: deliveries.end_canceled([row], {row.pk: "task"}),
 }
-if VERSION == "1.7.0":
-    EVENTS |= {
-        "purge": lambda row: [deliveries.purge(one) for one in deliveries.waiting().filter(pk=row.pk)],
-        "cancel": lambda row: deliveries.leave_queue(Delivery.objects.filter(pk=row.pk)),
-        "end_canceled": lambda row: [EVENTS[event](row) for event in ("link", "revoke")],
-    }
 stopped_clock = mock.patch.object(time, "time", lambda: 1000.5)
 
 

@@ -8,8 +8,8 @@ An event that can change the stage, such as the start of an attempt, is a `Step`
 a workflow. `deliveries.py` checks each event against `TRANSITIONS`, and updates the row. Some events come from the
 *follower* (`worker/follower.py`), the background job that compares deliveries with Orbit's tasks.
 
-The row's column `state` has fewer values than there are stages, only those of `State`. The section "Storage" below shows
-how the other stages are stored.
+The row's column `state` has only the values of `State`, which are fewer than the stages. The section "Storage" below
+shows how the other stages are stored.
 """
 
 import enum

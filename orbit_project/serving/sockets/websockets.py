@@ -78,6 +78,7 @@ class OrbitWebSocket(WebSocketProtocol):
     """
 
     server: OrbitServer
+    state: int
     application_queue: Inbox | None = None  # from the end of a valid handshake on
 
     def __init__(self) -> None:

@@ -66,14 +66,11 @@ class ItemReplies:
         """Run the handler, or drop the attempt if the server has refused its start."""
         self._slots.start_acknowledged()
         if isinstance(item, frames.StartedItem):
-            attempt.steps = [self._recorded(step) for step in item.steps] if item.steps else ()
+            attempt.steps = [members_of(step, self._numbers) for step in item.steps] if item.steps else ()
             self._control.run(attempt, now)
         else:
             self._slots.remove(attempt)
             self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item.code)
-
-    def _recorded(self, step: frames.OpenStep | frames.DoneStep) -> dict[str, Any]:
-        return {"state": step.__struct_config__.tag, **members_of(step, self._numbers)}
 
     def _on_released(self, attempt: Attempt, item: frames.ReleaseResult, sent_at: float, now: float) -> None:
         """Forget an offer that the server had started. Any other offer was forgotten when its release was queued."""

@@ -17,6 +17,7 @@ import msgspec
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
 from orbit_sdk.shared import server_frames, worker_frames
+from orbit_sdk.shared.decoding import text_of
 from orbit_sdk.shared.version import MIN_SERVER_VERSION, VERSION
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.handlers import Reconciler
@@ -216,10 +217,10 @@ class _Head(msgspec.Struct):
 
 def members_of(part: msgspec.Struct, numbers: Numbers) -> dict[str, Any]:
     """Return the members that a part of a frame has, with the users' JSON decoded without changing a number."""
-    members = {name: value for name, value in msgspec.structs.asdict(part).items() if value is not None}
+    members: dict[str, Any] = msgspec.to_builtins(part, enc_hook=text_of)  # The hook gets each `Raw`.
     for name in ("payload", "result", "call"):
         if name in members:
-            members[name] = decode(bytes(members[name]), numbers=numbers)
+            members[name] = decode(members[name], numbers=numbers)
     return members
 
 

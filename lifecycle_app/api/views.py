@@ -39,9 +39,9 @@ from tasks_app.api.responses.envelope import RawJson
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.instants import format_rfc3339
+from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import nullable, page, ref, response_object
-from tasks_app.wire.printable import printable_fault
 
 _OPERATION: Final = response_object(operation=ref("Operation"))
 _GID: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)

@@ -111,10 +111,6 @@ class JsonNode:
         """How many members or elements an object or array has."""
         return len(self._value)
 
-    def keys(self) -> list[str]:
-        """The names of an object's members, without creating their nodes."""
-        return list(self._value)
-
     @property
     def text(self) -> str:
         """The value of a string node, escapes resolved."""

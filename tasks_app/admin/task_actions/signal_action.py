@@ -16,8 +16,8 @@ from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks.workflows.signals import signal
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import Task, Wait
+from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import TaskState
-from tasks_app.wire.printable import printable_fault
 
 # The action is refused if the task's state, as `seen_state` describes it, has changed while the form was open. Signals
 # have no admin permission of their own, and use the one for resolving unknown outcomes.

@@ -21,8 +21,8 @@ from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Application, EventHead, Namespace, Queue, ResourceKey
 from tasks_app.rules.submission_request import priority_range
 from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Policy
-from tasks_app.wire.printable import printable_fault
 
 APPLICATION_QUOTAS: Final = ("max_unfinished", "max_running", "start_rate")
 NAMESPACE_LIMITS: Final = ("resource_limit", "weekly_limit", "max_plans")

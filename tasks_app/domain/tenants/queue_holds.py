@@ -11,8 +11,8 @@ from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Action
-from tasks_app.wire.printable import printable_fault
 
 
 def lift(principal: Principal, queue_id: str, key: str | None = None, *, actor: Actor) -> Queue:

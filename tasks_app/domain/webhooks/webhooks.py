@@ -17,7 +17,7 @@ from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX, WEBHOOKS_MAX
 from tasks_app.models import Namespace, Queue, Webhook
-from tasks_app.wire.printable import printable_fault
+from tasks_app.shared.declarations import printable_fault
 
 OVERLAP_SECONDS: Final = 24 * 3600  # how long the old secret still signs messages after a rotation
 

@@ -13,8 +13,8 @@ from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 from tasks_app.management.credential_files import write_credential_file
 from tasks_app.management.password_files import read_password
+from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import Action, Policy
-from tasks_app.wire.printable import printable_fault
 
 ACTOR = audit.command("orbit_bootstrap")
 NAMESPACE_SETTINGS = ("environment", "policy", "default_priority", "resource_limit", "weekly_limit")

@@ -8,7 +8,7 @@ from django.db import OperationalError, connection
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks.controls import bulk_replay, replays
+from tasks_app.domain.tasks.controls import bulk_replay
 from tasks_app.domain.tasks.submission import admission
 from tasks_app.domain.tasks.workflows import signals
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
@@ -77,7 +77,7 @@ def test_a_repeated_bulk_replay_waits_for_the_first_selection(tenant: Tenant, po
     criteria = bulk_replay.ReplayCriteria(tenant.queue_id)
     replay = partial(bulk_replay.replay_many, tenant.principal, criteria, key="k", is_over=lambda: False)
     first, resume = points.pause("replay_many.before_commit", replay)
-    monkeypatch.delattr(replays, "_select")  # The repeat must not select again.
+    monkeypatch.delattr(bulk_replay, "_select")  # The repeat must not select again.
 
     repeat = beside(replay)
     await_lock_wait()

@@ -259,7 +259,8 @@ class Delivery:
     def _change_schedule(self, row: _Schedule, outbox: str) -> Answer:
         """Sets the schedule if the row has a task, and deletes those that it lists, unless a later change was made."""
         principal, task = self.principal, text_of(row.task)
-        require_latest = partial(positions.advance, principal.namespace_id, row.reference, row.position_in(outbox))
+        names = {row.name, *row.deleted}  # Not the reference, which equally named schedules of other tasks share.
+        require_latest = partial(positions.advance, principal.namespace_id, names, row.position_in(outbox))
         try:
             principal.require(Action.PLANS_MANAGE)
             with suppress(positions.Overtaken):

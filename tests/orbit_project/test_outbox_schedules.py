@@ -7,6 +7,7 @@ from unittest.mock import Mock, patch
 from uuid import UUID
 
 import pytest
+from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
 
@@ -20,8 +21,9 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 from tasks_app import errors
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Namespace, Plan, PlanVersion
+from tests.orbit_project.test_outbox_order import cancel
 from tests.support.sdk.backend import settings_of
-from tests.support.sdk.relays import intercept
+from tests.support.sdk.relays import intercept, set_constant, write
 from tests.support.sdk.relays import send as send
 
 pytestmark = pytest.mark.each_engine
@@ -29,6 +31,9 @@ CUSTOMER = UUID(int=7)
 
 
 def build_report(customer: UUID): ...
+
+
+def send_invoice(customer: UUID): ...
 
 
 @pytest.fixture
@@ -105,6 +110,49 @@ def test_the_late_request_of_a_stalled_relay_undoes_no_change(send, report, last
 
     assert [answer.status for answer in stalled[0]()] == ["DONE"]
     assert bool(plans(send)) == last_is_set and not OutboxCommand.objects.exists()
+
+
+def send_the_first_change_last(send):
+    late = OutboxCommand.objects.earliest("id")
+    OutboxCommand.objects.filter(pk=late.pk).delete()
+    send()
+    late.save(force_insert=True)
+    send()
+
+
+def test_a_change_that_commits_late_does_not_yield_to_that_of_another_task(send, report):
+    report.set_schedule("a", "@daily", args=[CUSTOMER])
+    task(send_invoice, queue_name="main").delete_schedule("a")
+
+    send_the_first_change_last(send)
+
+    assert set(plans(send)) == {"a"}
+
+
+@pytest.mark.parametrize("is_renamed_first", [False, True])
+def test_a_change_that_commits_late_yields_across_a_rename(send, report, is_renamed_first):
+    renamed = task(send_invoice, queue_name="main", aliases=[report.module_path])
+    first, last = (renamed, report) if is_renamed_first else (report, renamed)
+    first.set_schedule("a", "@daily", args=[CUSTOMER])
+    last.delete_schedule("a")
+
+    send_the_first_change_last(send)
+
+    assert not plans(send) and not OutboxCommand.objects.exists()
+
+
+def test_the_many_changes_of_one_transaction_do_not_delay_a_cancel(send, report, monkeypatch):
+    write("unwanted")
+    send()
+    set_constant(monkeypatch, "commands.CANCELS_MAX", 2)
+    with transaction.atomic():
+        for name in "abcdefgh":
+            report.delete_schedule(name)
+    cancel("unwanted")
+
+    send()
+
+    assert set(OutboxCommand.objects.values_list("action", flat=True)) == {"SCHEDULE"}
 
 
 def test_a_change_that_1_10_writes_during_a_deploy_is_delivered(send, report):

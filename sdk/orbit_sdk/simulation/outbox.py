@@ -122,8 +122,9 @@ class OutboxRows:
         return Answer(Status.DONE)
 
     def _change_schedule(self, row: Json, position: Position) -> Answer:
-        if not position.precedes(self._store.positions.get(row["reference"])):
-            self._store.positions[row["reference"]] = position
+        names = {row["name"], *row["deleted"]}
+        if not any(position.precedes(self._store.positions.get(name)) for name in names):
+            self._store.positions |= dict.fromkeys(names, position)
             if "task" in row:
                 task = {name: value for name, value in row["task"].items() if name != "restore_token"}
                 self._plans.set(row["name"], row["times"], task)

@@ -87,7 +87,7 @@ class Store:
         # Bulk cancels also apply to calls that were still in an outbox. Each of these functions says whether one of
         # them covers a new task, given its idempotency key and when it was enqueued.
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
-        # By task ID or by the reference of a schedule: the position in an outbox of its latest call or change.
+        # By task ID or by the name of a plan: the position in an outbox of its latest call or change.
         self.positions: dict[str, Position | None] = {}
         # By the ID of a unique task: the reference and the tags of each call that has joined it (`merges.py`).
         self.joined_calls: dict[str, dict[str, tuple[str, ...]]] = {}

@@ -1,6 +1,7 @@
 """Keeps a change of a schedule from undoing a later one from the same outbox, if it arrives late or twice."""
 
 import hashlib
+from collections.abc import Collection
 
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx
@@ -13,9 +14,16 @@ class Overtaken(Exception):
     """A later change of the schedule has been applied."""
 
 
-def advance(namespace_id: str, reference: str, position: Position, tx: Tx) -> None:
-    """Locks the schedule's position until the end of the transaction, and moves it to this change. Raises Overtaken."""
-    schedule_id = hashlib.sha256(f"{namespace_id}{position.outbox}{reference}".encode()).hexdigest()[:32]
+def advance(namespace_id: str, plan_names: Collection[str], position: Position, tx: Tx) -> None:
+    """Locks the schedule's position until the end of the transaction, and moves it to this change. Raises Overtaken.
+
+    Each of the plan's current and former names has a position, so that the order survives the renaming of its task.
+    """
+    for name in sorted(plan_names):
+        _advance(hashlib.sha256(f"{namespace_id}{position.outbox}{name}".encode()).hexdigest()[:32], position, tx)
+
+
+def _advance(schedule_id: str, position: Position, tx: Tx) -> None:
     insert, params = insert_statement("orbit_schedule_position", _COLUMNS, [(schedule_id, *position, tx.now_us)])
     lock = tx.dialect.on_conflict("orbit_schedule_position", ["schedule_id"], {"updated_at": "{new}"})
     tx.execute(f"{insert} {lock}", params)

@@ -7,7 +7,7 @@ from django.utils import timezone
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 
@@ -30,7 +30,7 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
         action=OutboxCommand.Action.SCHEDULE,
         name=change.name,
         payload=json.dumps(members),
-        next_attempt_at=now,
+        next_attempt_at=due_time_of_command(alias, now),
         created_at=now,
     )
     wake_relay_on_commit(alias, destination)

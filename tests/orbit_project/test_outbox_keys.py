@@ -173,6 +173,43 @@ def test_the_retry_of_an_older_entry_does_not_replace_a_newer_one(relays: Relays
     assert (pending(), relays.waiting()) == (0, ["new"])
 
 
+def test_an_entry_that_is_backing_off_does_not_run_after_its_successor(relays: Relays) -> None:
+    debounced("old")
+    relays.before.append(down)
+    relays.send()
+    debounced("new")
+    relays.send()
+    relays.end(entry("new").task_id)
+
+    make_due()
+    relays.send()
+
+    assert (pending(), relays.waiting()) == (0, [])
+
+
+def test_an_entry_in_a_backlog_does_not_run_after_its_urgent_successor(relays: Relays) -> None:
+    debounced("old")
+    outbox.add("new", SubmitTask("work", "h", "new", debounce=Debounce("doc", 3600), priority=9))
+    flood(None, BATCH_ITEMS_MAX, priority=8)
+    OutboxEntry.objects.update(fairness_hash=entry("old").fairness_hash)
+    relays.send()
+    relays.end(entry("new").task_id)
+
+    relays.send(2)
+
+    assert (pending(), "old" in relays.waiting()) == (0, False)
+
+
+def test_an_entry_that_waits_for_its_callback_is_not_sent_ahead(relays: Relays) -> None:
+    debounced("held", "new")
+    later = timezone.now() + timedelta(minutes=1)
+    OutboxEntry.objects.filter(key="held").update(created_at=later, next_attempt_at=later)
+
+    relays.send()
+
+    assert (entry("held").state, relays.waiting()) == ("PENDING", ["new"])
+
+
 def test_the_late_request_of_a_stalled_relay_replaces_nothing(relays: Relays) -> None:
     debounced("old")
     relays.before.append(lambda: (debounced("new"), relays.send()))

@@ -8,7 +8,8 @@ In a *backlog*, at least a full batch is due. Entries are then sent by priority,
 have been due longest, so that none starves. Queues and fairness keys share such a batch (`key_rotation.py`).
 
 The relay keeps only two orders: that of a sequence (`sequences.py`), and that of a cancel and a later call which could
-merge with its task (`cancels.py`). Orbit decides everything else.
+merge with its task (`cancels.py`). Orbit decides everything else. A debounced call that a newer one has overtaken is
+sent right after it, because Orbit would run it if it arrived after the newer task's start.
 """
 
 import itertools
@@ -27,6 +28,7 @@ from .statements import Changes
 from .table import BY_AGE, BY_PRIORITY, Entry, OutboxTable, Work
 
 BATCH_ENTRIES_MAX = 32
+OVERTAKEN_MAX = 500  # the most entries of one debounce group that a round sends ahead of their turn
 ATTEMPTS_BEFORE_WARNING = 3  # a server's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
@@ -61,7 +63,7 @@ class Rounds:
         self._batch = batch
         self._rotation = KeyRotation(table)
         self._sequences = Sequences(table)
-        self._commands = Commands(table, orbit, self._send_tombstones)
+        self._commands = Commands(table, orbit, self._send_ahead)
         self._orders = itertools.cycle(ORDERS)
         self._has_backlog = False
         self._warn_at = 0.0  # by the monotonic clock
@@ -69,7 +71,10 @@ class Rounds:
     def run(self) -> RoundResult:
         work = self._find_work()
         batch = self._batch_of(work)
-        statuses = self._send(self._sequences.choose(batch))
+        chosen = self._sequences.choose(batch)
+        status_by_id = self._send(chosen)
+        self._send_overtaken([entry for entry in chosen if status_by_id.get(entry.id) == Status.DONE])
+        statuses = Counter(status_by_id.values())
         result = RoundResult(seen=len(batch), is_retry=bool(batch) and all(entry.attempts for entry in batch))
         result.add(statuses)
         result.may_have_more = work.has_commands or statuses.total() < len(work.entries)
@@ -106,8 +111,13 @@ class Rounds:
         self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
         return fitting
 
-    def _send_tombstones(self, entry_ids: Sequence[int]) -> None:
-        """Send canceled entries ahead of their turn. They never run, so their order does not matter."""
+    def _send_overtaken(self, accepted: Sequence[Entry]) -> None:
+        """Send the older calls of the accepted entries' debounce groups, which are postponed or in a backlog."""
+        debounced = [entry for entry in accepted if entry.burst is not None and not entry.is_canceled]
+        self._send_ahead(self._table.overtaken_by(debounced, OVERTAKEN_MAX))
+
+    def _send_ahead(self, entry_ids: Sequence[int]) -> None:
+        """Send canceled or overtaken entries ahead of their turn. They never run, so their order does not matter."""
         self._sequences.begin_batch()
         for start in range(0, len(entry_ids), BATCH_ENTRIES_MAX):
             entries = self._table.still_pending(entry_ids[start : start + BATCH_ENTRIES_MAX])
@@ -115,25 +125,25 @@ class Rounds:
                 self._send(part)
                 entries = entries[len(part) :]
 
-    def _send(self, entries: Sequence[Entry]) -> Counter[str]:
-        """Send the entries in one request and record the answers. Count the statuses of those that were tried."""
+    def _send(self, entries: Sequence[Entry]) -> dict[int, str]:
+        """Send the entries in one request and record the answers. Return the statuses of those that were tried."""
         reasons = self._commands.reasons_of([entry for entry in entries if entry.is_canceled])
         rows = [self._row(entry, reasons.get(entry.id)) for entry in entries]
-        statuses: Counter[str] = Counter()
+        statuses: dict[int, str] = {}
         changes: dict[int, Changes] = {}
         for entry, answer in zip(entries, self._orbit.deliver(self._table.outbox_id, rows), strict=True):
             must_wait = answer.status == Status.WAITING or self._sequences.must_wait(entry.id)
             if not answer.is_final:
                 self._sequences.stop_at(entry.id)
             if not must_wait:
-                statuses[answer.status] += 1
+                statuses[entry.id] = answer.status
                 changes[entry.id] = self._changes(entry, answer)
         self._table.record_outcomes(changes, tombstones={entry.id for entry in entries if entry.is_canceled})
         self._sequences.remove_sent(changes)
         return statuses
 
     def _row(self, entry: Entry, reason: str | None) -> Row:
-        members: dict[str, object] = {"kind": "CALL", "key": entry.key, "position": entry.position or entry.id}
+        members: dict[str, object] = {"kind": "CALL", "key": entry.key, "position": entry.number}
         members["written_at"] = self._table.microseconds(entry.created_at)
         if entry.traceparent:
             members["traceparent"] = entry.traceparent

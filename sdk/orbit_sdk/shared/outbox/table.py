@@ -77,6 +77,11 @@ class Entry(NamedTuple):
     def reference(self) -> str:
         return hashlib.sha256(self.key.encode()).hexdigest()[:32]
 
+    @property
+    def number(self) -> int:
+        """Its position among the calls of the outbox."""
+        return self.position or self.id
+
 
 class Work(NamedTuple):
     """What one read has found due: the entries to send, and flags for the other steps of a round."""
@@ -192,6 +197,28 @@ class OutboxTable:
         source = f"{self.by_index('PRIMARY')} WHERE id IN ({id_list(ids)})"
         rows = self.execute(f"SELECT state, {self._entry_columns()} FROM {source}")
         return [Entry._make(row) for state, *row in rows if state == "PENDING"]
+
+    def overtaken_by(self, debounced: Sequence[Entry], limit: int) -> list[int]:
+        """Return the IDs of up to `limit` pending entries of each debounce group that are older than these entries."""
+        newest = {entry.burst: entry for entry in sorted(debounced, key=lambda entry: entry.number)}
+        if not newest:
+            return []
+        pending = "(SELECT 'PENDING')" if self.connection.vendor == "postgresql" else "'PENDING'"
+        columns = f"id, {self.connection.ops.quote_name('position')}, burst, created_at <= %s AS is_made"
+        select = f"SELECT {columns} FROM {self.by_index('orbit_outbox_burst')}"
+        condition = f"burst = %s AND destination = %s AND state = {pending}"
+        statement = " UNION ALL ".join(
+            f"SELECT * FROM ({select} WHERE {condition} AND id < {entry.id:d} ORDER BY id LIMIT {limit:d}) part{part}"
+            for part, entry in enumerate(newest.values())
+        )
+        now = self.timestamp()
+        rows = self._rows(statement, [value for burst in newest for value in (now, burst, self.destination)])
+        # An entry that waits for an `on_commit` callback is dated in the future, because its call is yet to be made.
+        return [
+            entry_id
+            for entry_id, position, burst, is_made in rows
+            if is_made and (position or entry_id) < newest[burst].number
+        ]
 
     def first_that_fit(self, entries: Sequence[Entry]) -> list[Entry]:
         """Return the first entries that fit into one request, at least one, with their large requests read."""

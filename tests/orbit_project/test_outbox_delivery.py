@@ -85,6 +85,23 @@ def test_a_tombstone_has_the_reason_and_the_times_of_its_call():
     assert json.loads(Event.objects.get(type="CANCELED").data) == {"reason": "changed my mind"}
 
 
+@pytest.mark.parametrize("children", [False, True])
+@pytest.mark.parametrize("entry", ["unsent", "looks unsent", "sent"])
+def test_a_nul_in_its_reason_does_not_lose_a_cancel(entry, children):
+    relay = Relay(client_of(f.make_tenant()))
+    call("k", "main")
+    if entry != "unsent":
+        relay.run_once()
+    if entry == "looks unsent":
+        OutboxEntry.objects.update(state="PENDING", task_id="")
+    with transaction.atomic():
+        OutboxControl(outbox.reference_of("k"), InMemoryOrbit).cancel("a\0b", children=children)
+
+    relay.run_once()
+
+    assert json.loads(Event.objects.get(type="CANCELED").data) == {"reason": "a\ufffdb"}
+
+
 @pytest.mark.parametrize("row", ["call", "cancel"])
 def test_a_revoked_credential_refuses_no_row(row):
     relay = Relay(client_of(f.make_tenant()))

@@ -59,15 +59,20 @@ def payload_of(reason: str | None, **members: str | bool) -> Payload:
 def request_of(reference: str, payload: str) -> CancelRequest:
     """Return the request for a stored cancel."""
     if not is_tree(payload):
-        return CancelRequest(json.loads(payload))
+        return CancelRequest(_acceptable(json.loads(payload)))
     tree = json.loads(payload)["tree"]
     return CancelRequest(
-        tree["reason"],
+        _acceptable(tree["reason"]),
         tree.get("scope", "TREE"),
         require_unfinished=tree.get("require_unfinished", False),
         calls=(reference,) if tree.get("one_call") else (),
         tags=(tree["tag"],) if "tag" in tree else (),
     )
+
+
+def _acceptable(reason: str | None) -> str | None:
+    """Replace NUL, for which Orbit would refuse a cancel whose caller can no longer be told."""
+    return reason and reason.replace("\0", "\N{REPLACEMENT CHARACTER}")
 
 
 def reason_in(payload: str) -> str | None:

@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from orbit_project.config.setting_values import OutboxConfig
 from orbit_project.management.commands.orbit_recover import Command as ServerCommand
-from orbit_sdk import SubmitTask
+from orbit_sdk import Debounce, RetryPolicy, SubmitTask
 from orbit_sdk.contrib.django.management.commands import orbit_recover as project
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -53,6 +53,23 @@ def test_the_sent_and_pending_entries_of_the_destination_are_recovered(
 
     assert dict(Task.objects.values_list("handler__handler", "state")) == {"sent": "UNKNOWN", "pending": "UNKNOWN"}
     assert Task.objects.get(handler__handler="sent").task_id == task_id
+
+
+def test_the_last_debounced_call_wins_although_its_entry_is_first(empty_outbox, tmp_path):
+    namespace, file = Namespace.objects.get(pk=f.make_tenant().namespace_id), tmp_path / "outbox"
+    for key in ("last", "first"):
+        outbox.add(key, SubmitTask("work", "h", key, debounce=Debounce("k", 3600), retry=RetryPolicy.safe()))
+    # `enqueue_many()` inserts in the order of the keys' digests, and numbers the calls afterwards.
+    last, first = OutboxEntry.objects.order_by("id")
+    last.position, first.position = first.pk, last.pk
+    OutboxEntry.objects.bulk_update([last, first], ["position"])
+    call_command(project.Command(), "--export", file, stdout=io.StringIO())
+
+    call_command(
+        ServerCommand(), f"--outbox={namespace.application.name}/{namespace.name}={file}", stdout=io.StringIO()
+    )
+
+    assert Task.objects.get(state="SCHEDULED").payload == '"last"'
 
 
 def test_a_project_without_a_node_is_told_to_export():

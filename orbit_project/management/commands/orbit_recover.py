@@ -212,10 +212,13 @@ def _entries(name: str, exported: Iterable[ExportedEntry]) -> Iterator[Entry]:
     if namespace_row is None:
         raise CommandError(f"there is no namespace {name} for the outbox; create it first", returncode=2)
     try:
-        for key, request, task_id, enqueued_at, from_acceptance in exported:
+        for key, request, task_id, enqueued_at, from_acceptance, position in exported:
             if task_id and not ids.is_id(task_id):
                 raise ValueError(f"the task_id of {key!r} must be 32 hex digits")
-            yield Entry(namespace_row.namespace_id, key, request, task_id, parse_rfc3339(enqueued_at), from_acceptance)
+            called_at = parse_rfc3339(enqueued_at)
+            yield Entry(
+                namespace_row.namespace_id, key, request, task_id, called_at, from_acceptance, position=position
+            )
     except (OSError, ValueError, DatabaseError) as error:
         raise CommandError(f"the outbox of {name} cannot be read: {error}", returncode=2) from error
 

@@ -42,6 +42,7 @@ from tasks_app.instants import US_PER_MS
 from tasks_app.models import IdempotencyRecord, Operation, Task
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times
 from tasks_app.shared.generated_keys import is_outbox_key
+from tasks_app.shared.outbox.rows import Position
 
 BATCH_ENTRIES: Final = 100
 
@@ -56,6 +57,7 @@ class Entry(NamedTuple):
     enqueued_at: int
     from_acceptance: bool = False  # whether its delay and deadline count from acceptance
     has_task: bool = False  # The call joined a task that Orbit still has, so only its receipt is lost.
+    position: Position | None = None
 
     @property
     def submitted_at(self) -> int:
@@ -247,6 +249,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
         actor=ACTOR,
         enqueued_at=min(entry.enqueued_at, entry.submitted_at),
         from_acceptance=entry.from_acceptance,
+        position=entry.position,
         recovered_id=entry.task_id or new_task_id(original, now_us),
         restored_at=0 if fate is Fate.NOT_DUE else period.token,
         # If another task has the unique key: a task that existed before takes the key back, and a pending call joins

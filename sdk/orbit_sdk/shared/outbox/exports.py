@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple, TextIO
 
 from .key_rotation import counts_from_acceptance
+from .rows import Position
 from .table import OutboxTable
 
 PAGE_ENTRIES = 500
@@ -21,18 +22,21 @@ class ExportedEntry(NamedTuple):
     task_id: str  # empty while the entry is pending
     enqueued_at: str  # RFC 3339
     from_acceptance: bool = False  # whether its delay and deadline count from Orbit's acceptance, instead of the call
+    position: Position | None = None  # decides between debounced calls; an export of 1.10.0 has none
 
 
 def entries_to_export(table: OutboxTable) -> Iterator[ExportedEntry]:
     """Yield the entries that were sent, or that are still to run."""
-    columns = f"id, {table.connection.ops.quote_name('key')}, request, task_id, created_at, fairness_hash"
+    quote, outbox = table.connection.ops.quote_name, table.outbox_id
+    columns = f"id, {quote('key')}, request, task_id, created_at, fairness_hash, COALESCE({quote('position')}, id)"
     condition = "id > %s AND destination = %s AND (state = 'SENT' OR state = 'PENDING' AND canceled_at IS NULL)"
     statement = f"SELECT {columns} FROM {table.by_index('PRIMARY')} WHERE {condition} ORDER BY id LIMIT {PAGE_ENTRIES}"
     last_id = 0
     while rows := table.execute(statement, last_id, table.destination):
-        for _, key, request, task_id, created_at, fairness_hash in rows:
-            enqueued_at = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=table.microseconds(created_at))
-            yield ExportedEntry(key, request, task_id, enqueued_at.isoformat(), counts_from_acceptance(fairness_hash))
+        for _, key, request, task_id, created_at, fairness_hash, number in rows:
+            position = Position(outbox, number, table.microseconds(created_at))
+            enqueued_at = (datetime.fromtimestamp(0, UTC) + timedelta(microseconds=position.written_at)).isoformat()
+            yield ExportedEntry(key, request, task_id, enqueued_at, counts_from_acceptance(fairness_hash), position)
         last_id = rows[-1][0]
 
 
@@ -59,5 +63,10 @@ def read_export(file: TextIO) -> Iterator[ExportedEntry]:
 def _entry_of(number: int, line: str) -> ExportedEntry:
     match members := json.loads(line):
         case {"key": str(key), "request": str(request), "task_id": str(task_id), "enqueued_at": str(enqueued_at)}:
-            return ExportedEntry(key, request, task_id, enqueued_at, members.get("from_acceptance") is True)
+            entry = ExportedEntry(key, request, task_id, enqueued_at, members.get("from_acceptance") is True)
+            match members.get("position"):
+                case None:
+                    return entry
+                case [str(outbox), int(position), int(written_at)]:
+                    return entry._replace(position=Position(outbox, position, written_at))
     raise ValueError(f"line {number} is not an outbox entry")

@@ -33,6 +33,8 @@ class AddCheckOnline(migrations.AddConstraint):
         table, name = model._meta.db_table, self.constraint.name
         if connection.vendor == "postgresql":
             self._add_and_validate(model, schema_editor)
+        elif schema_editor.collect_sql:  # `sqlmigrate` cannot ask about a table that a later migration has dropped.
+            schema_editor.add_constraint(model, self.constraint)
         elif self._exists(model, connection):
             return
         elif model._base_manager.using(connection.alias).order_by()[COPIED_ROWS_MAX:].exists():

@@ -24,7 +24,10 @@ def rows(url, query):
 def schema(url):
     # MySQL shows the literals of a CHECK in the character set of either the connection or the column.
     tables = [create.replace("_utf8mb4'", "_ascii'").splitlines() for create, *_ in Copy.of(url).tables]
-    return {(name, line.rstrip(",")) for name, *lines, _options in tables for line in lines}
+    # It omits DEFAULT NULL after a default was dropped, but shows it in a copy of that table.
+    return {
+        (name, line.rstrip(",").replace(" DEFAULT NULL", "")) for name, *lines, _options in tables for line in lines
+    }
 
 
 @pytest.mark.slow

@@ -4,16 +4,16 @@ import os
 import time
 from celery import shared_task
 from django.db import transaction
-from orbit_sdk import OrbitClient
 from orbit_sdk.contrib.celery.models import Delivery
 from orbit_sdk.contrib.django import leases
 from orbit_sdk.contrib.django.models import JobLease
 from orbit_sdk.contrib.django.outbox.relay.remote import RemoteOrbit
 from orbit_sdk.contrib.django.outbox.relay.turns import Turns
+from orbit_sdk.tasks import endings
 
 # A stall of the test machine must not end a lease.
 leases.Lease.__init__.__kwdefaults__["term_seconds"] = 3600
-deliver, events = RemoteOrbit.deliver, OrbitClient.events
+deliver, watch = RemoteOrbit.deliver, endings.watch
 
 
 def note(name, values):
@@ -27,9 +27,9 @@ def noting_entries(self, outbox, rows):
     return answers
 
 
-def noting_endings(self, **options):
-    page = events(self, **options)
-    note("ended", [event.task_id for event in page.items if event.type.name == "SUCCEEDED"])
+def noting_endings(*arguments, **filters):
+    page = watch(*arguments, **filters)
+    note("ended", [ending.task_id for ending in page if ending.event_type.name == "SUCCEEDED"])
     return page
 
 
@@ -39,7 +39,7 @@ def noting_round(self, end_round=Turns.end_round, **options):
 
 
 Turns.end_round = noting_round
-RemoteOrbit.deliver, OrbitClient.events = noting_entries, noting_endings
+RemoteOrbit.deliver, endings.watch = noting_entries, noting_endings
 
 
 @shared_task(ignore_result=True)

@@ -13,7 +13,6 @@ PURE = (
     "tasks_app/states.py",
     "tasks_app/errors.py",
     "tasks_app/limits.py",
-    "tasks_app.shared.declarations.py",
     "tasks_app/wire/strict_json.py",
     "tasks_app/rules/submission_request.py",
     "tasks_app/rules/retries.py",

@@ -47,6 +47,7 @@ _installing = threading.Lock()
 INSTALLATION_NAMES = (
     Names("celery._state", ("_get_active_apps",)),
     Names("celery.app.task:Task", ("annotate",)),
+    Names("celery.canvas", ("_chain",)),
     Names("kombu.pools:connections", ("create",)),
     Names("kombu.pools:producers", ("create",)),
 )
@@ -104,6 +105,11 @@ def _project_names() -> Iterator[Names]:
     yield from _OTHER_NAMES
     if apps := all_apps():
         yield Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])
+
+
+def canvas_classes() -> tuple[type[Signature], ...]:
+    """Return the classes that send a chain, a group and a chord. The operator `|` creates the base class of `chain`."""
+    return celery.canvas._chain, celery.group, celery.chord
 
 
 # -- Apps

@@ -2,25 +2,35 @@
 
 import uuid
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import wraps
 from typing import Any
 
 from celery import Celery
+from celery.canvas import Signature
 
+from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.broker import uses_orbit
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.models import workflow_calls
+from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
 _TASK_ID_POSITION = 2  # among the arguments of `send_task` that follow `kwargs`
 # The ID and the key of the message that `send_task` is sending.
 _sending: ContextVar[tuple[str, str] | None] = ContextVar("orbit_celery_workflow_call", default=None)
+# The digest of the chain, group or chord that is being sent. It stands in for the arguments of the canvas's messages,
+# which contain values that differ in each attempt.
+_canvas: ContextVar[str | None] = ContextVar("orbit_celery_workflow_canvas", default=None)
 
 
 def install() -> None:
-    """Patch `Celery.send_task`, which draws the ID of its result before any hook runs."""
+    """Patch the methods that draw the IDs of results, which they do before any hook runs."""
     Celery.send_task = _with_repeatable_id(Celery.send_task)
+    Signature.freeze = _freezing_repeatably(Signature.freeze)
+    for kind in internals.canvas_classes():
+        kind.apply_async = _sending_repeatably(kind.apply_async)
 
 
 def key_of(message: Message) -> str | None:
@@ -29,7 +39,7 @@ def key_of(message: Message) -> str | None:
     if task_id == message.id:
         return key
     # The caller or a canvas has chosen the ID. Wherever arguments tell calls apart, another ID does so too.
-    return workflow_calls.next_key(message.task_name, (message.id, message.body))
+    return workflow_calls.next_key(message.task_name, _canvas.get() or (message.id, message.body))
 
 
 def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
@@ -37,10 +47,10 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
     def send(app: Celery, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
         has_id = len(more) > _TASK_ID_POSITION or options.get("task_id")
         is_keyed = workflow_calls.is_in_workflow() and not has_id and uses_orbit(app)
-        key = workflow_calls.next_key(name, (args, kwargs)) if is_keyed else None
+        key = workflow_calls.next_key(name, _canvas.get() or (args, kwargs)) if is_keyed else None
         if key is None:
             return send_task(app, name, args, kwargs, *more, **options)
-        task_id = str(uuid.UUID(reference_of(key), version=4))
+        task_id = _id_of(key)
         reset_token = _sending.set((task_id, f"{task_id}:{key}"))  # The label lets a search by the ID find the key.
         try:
             return send_task(app, name, args, kwargs, *more, **{**options, "task_id": task_id})
@@ -48,3 +58,64 @@ def _with_repeatable_id(send_task: Callable[..., Any]) -> Callable[..., Any]:
             _sending.reset(reset_token)
 
     return send
+
+
+def _sending_repeatably(apply_async: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a canvas the same ID in every attempt.
+
+    A chord's header keeps a random ID, because the result backend would reset or refuse a second counter for it.
+    """
+
+    @wraps(apply_async)
+    def send(canvas: Signature, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
+        is_outermost = workflow_calls.is_in_workflow() and _canvas.get() is None
+        if not is_outermost or not uses_orbit(canvas.app) or canvas.app.conf.task_always_eager:
+            return apply_async(canvas, args, kwargs, *more, **options)
+        reset_token = _canvas.set(reference_of(ascii(_content([canvas, args, kwargs, options.get("task_id")]))))
+        try:
+            if not (more or options.get("task_id") or canvas.options.get("task_id")):
+                options["task_id"] = _next_id(canvas)
+            with _all_or_nothing():
+                return apply_async(canvas, args, kwargs, *more, **options)
+        finally:
+            _canvas.reset(reset_token)
+
+    return send
+
+
+def _freezing_repeatably(freeze: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(freeze)
+    def frozen(signature: Signature, _id: str | None = None, *more: Any, **options: Any) -> Any:
+        needs_id = not _id and "task_id" not in signature.options
+        return freeze(signature, _next_id(signature) if needs_id else _id, *more, **options)
+
+    return frozen
+
+
+def _next_id(signature: Signature) -> str | None:
+    """Return the ID for a part of the canvas that a workflow is sending, or None at any other time."""
+    canvas = _canvas.get()
+    key = canvas and workflow_calls.next_key(f"ID of {signature.task}", canvas)
+    return _id_of(key) if key else None
+
+
+def _id_of(key: str) -> str:
+    return str(uuid.UUID(reference_of(key), version=4))
+
+
+def _content(value: object) -> object:
+    """Return the value with only the name, the arguments and any given ID of each signature in it."""
+    if isinstance(value, Signature):
+        return _content([value.task, value.args, value.kwargs, value.options.get("task_id")])
+    if isinstance(value, dict):
+        return {name: _content(member) for name, member in value.items()}
+    return [_content(member) for member in value] if isinstance(value, list | tuple) else value
+
+
+def _all_or_nothing() -> AbstractContextManager[None]:
+    """Return the transaction for a canvas. A chord would never finish if two attempts each sent a part of it."""
+    from django.db import transaction  # This module is imported without Django too.
+
+    from orbit_sdk.contrib.django.outbox import entries
+
+    return nullcontext() if is_in_event_loop() else transaction.atomic(using=entries.database())

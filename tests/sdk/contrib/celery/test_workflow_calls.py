@@ -33,6 +33,7 @@ def test_a_call_stays_single_after_its_outbox_entry_was_pruned(web):
     assert web("run_workflow('delay', prunes=True)") == [[1], True]
 
 
-def test_a_canvas_runs_once(web):
-    values, _has_same_id = web("run_workflow('canvas')")
-    assert values == [1, 1, 0]
+@pytest.mark.parametrize("call", ["chain", "group", "chord", "canvas", "nested", "branch", "interrupted"])
+def test_a_canvas_runs_once_and_keeps_its_ids(web, call):
+    values, has_same_ids = web(f"run_workflow({call!r})")
+    assert (sorted(values), has_same_ids) == ([0, 1, 1], True)

@@ -1,6 +1,10 @@
 # A test may join this source with others, which define or use some of its names.
 # ruff: noqa: F821
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+
 from orbit_sdk.contrib.django import task as django_task
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.testing import orbit_in_memory
@@ -19,19 +23,39 @@ CALLS = {
     "countdown": lambda attempt: send_receipt.apply_async([attempt], countdown=attempt),
     "by name": lambda attempt: app.send_task(send_receipt.name, [attempt]),
     "own id": lambda attempt: send_receipt.apply_async([attempt], task_id="receipt-7"),
+    "chain": lambda attempt: (send_receipt.si(attempt) | send_receipt.si(attempt) | send_receipt.si(0)).delay(),
+    "group": lambda attempt: group(send_receipt.si(value) for value in (attempt, attempt, 0)).delay(),
+    "chord": lambda attempt: chord([send_receipt.si(attempt), send_receipt.si(attempt)])(send_receipt.si(0)),
     "canvas": lambda attempt: (group(send_receipt.si(attempt), send_receipt.si(attempt)) | send_receipt.si(0)).delay(),
+    "nested": lambda attempt: (send_receipt.si(0) | group(send_receipt.si(attempt), send_receipt.si(attempt))).delay(),
+    "branch": lambda attempt: ThreadPoolExecutor(1).submit(copy_context().run, CALLS["chord"], 1).result(),
+    "interrupted": lambda attempt: send_after_failure(attempt),
 }
+
+
+def send_after_failure(attempt):
+    """The first attempt fails to send the second member of a chord."""
+    priority = "invalid" if attempt == 1 else 0
+    with suppress(Exception):
+        return chord([send_receipt.si(1), send_receipt.si(1).set(priority=priority)])(send_receipt.si(0))
+
+
+def task_ids(result):
+    if result is None:
+        return set()
+    own = set().union(*map(task_ids, result.results)) if hasattr(result, "results") else {result.id}
+    return own | task_ids(result.parent)
 
 
 @django_task(takes_context=True, steps=True)
 def sleeping(context, call):
-    ids_for_caller.add(CALLS[call](context.attempt).id)
+    ids_for_caller.update(task_ids(CALLS[call](context.attempt)))
     for number in range(3):
         context.sleep(f"pause {number}", 60)
 
 
 def run_workflow(call, prunes=False):
-    """Return the values that the receipts got, and whether the workflow always got the ID of the one that ran."""
+    """Return the values that the receipts got, and whether the workflow always got the IDs of those that ran."""
     receipts.clear()
     ids_for_caller.clear()
     with orbit_in_memory() as orbit:

@@ -9,12 +9,16 @@ from tasks_app.states import FINAL_STATES, TaskState
 
 
 class FailureWatch(models.Model):
-    """A handler whose failures are recorded, because a worker has an `on_failure` task for it."""
+    """A handler whose failures are recorded, because a worker has an `on_failure` task for it.
+
+    If a worker has an `on_settled` task for it, the row keeps its sensitive payloads for that task.
+    """
 
     watch_id = models.BigAutoField(primary_key=True, db_comment="surrogate key")
     namespace_id = IdField(db_comment="the namespace that it belongs to")
     handler = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
     expires_at = InstantField(db_comment="when Orbit stops recording the handler's failures")
+    settlements_expire_at = InstantField(null=True, db_comment="when Orbit stops keeping payloads for on_settled")
 
     class Meta:
         db_table = "orbit_failure_watch"

@@ -2,8 +2,8 @@
 
 from datetime import timedelta
 
-# How long a payload is kept after a reconciliation has ended its task, so that a worker can still pass the arguments to
-# the `on_settled` task. It has nothing to do with the hold of a queue.
+# How long a payload is kept at least after a reconciliation has ended its task, for an `on_settled` task of which no
+# worker has told Orbit yet. It has nothing to do with the hold of a queue.
 RECONCILED_HOLD = timedelta(days=1)
 CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
 ERASED_MESSAGE = "the message was erased, because the task is sensitive"

@@ -18,6 +18,8 @@ def watch_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:
         for task in store.tasks.values() if new_handlers else ():
             if task.document["handler"] in new_handlers and not task.attempts:
                 store.record_failure(task)
+    if kind == EndingKind.SETTLEMENT:
+        store.on_settled_handlers.update(handlers or ())
     items = [
         ending
         for ending_id, ending in sorted(store.endings[kind].items())

@@ -13,14 +13,14 @@ if TYPE_CHECKING:
     from orbit_sdk.simulation.rows import TaskRow
 
 
-def erase_unneeded(tasks: Mapping[str, TaskRow], failed_ids: Container[str], now: datetime) -> None:
+def erase_unneeded(tasks: Mapping[str, TaskRow], followed_ids: Container[str], now: datetime) -> None:
     """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more.
 
-    `failed_ids` are the tasks that wait for their `on_failure` tasks.
+    `followed_ids` are the tasks that wait for their `on_failure` or `on_settled` tasks.
     """
     for task in tasks.values():
         has_secrets = task.sensitive and task.erased_at is None
-        if has_secrets and task.task_id not in failed_ids and not _needs_payload(tasks, task, now):
+        if has_secrets and task.task_id not in followed_ids and not _needs_payload(tasks, task, now):
             _erase(task, now)
 
 
@@ -28,7 +28,7 @@ def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -
     """Whether the task or its parent may run again, or a follow-up task may still need the task's arguments."""
     if _may_run(tasks, task) or (task.parent_task_id is not None and _may_run(tasks, tasks[task.parent_task_id])):
         return True
-    # After a reconciliation, workers get RECONCILED_HOLD (a day) to enqueue the `on_settled` task.
+    # After a reconciliation, workers get at least RECONCILED_HOLD (a day) to enqueue the `on_settled` task.
     return task.reconciled_at is not None and now < task.reconciled_at + RECONCILED_HOLD
 
 

@@ -94,6 +94,7 @@ class Store:
         self.withdrawn_calls: set[str] = set()
         self.canceled_trees: set[str] = set()  # the tasks whose later children are canceled on arrival
         self.watched_handlers: set[str] = set()  # Workers ask for the failures of these (`endings.py`).
+        self.on_settled_handlers: set[str] = set()  # Workers ask for the settlements of these.
         self.endings: dict[str, dict[str, dict[str, Any]]] = {kind: {} for kind in EndingKind}  # unconfirmed, by ID
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # the real time and the length of each `advance`
@@ -492,7 +493,9 @@ class Store:
                 task.available_at = now
             else:
                 task.state, task.wait = TaskState.READY, None
-        erase_unneeded(self.tasks, self.endings[EndingKind.FAILURE], now)
+        settlements = self.endings[EndingKind.SETTLEMENT].values()
+        settled_ids = {ending["task_id"] for ending in settlements if ending["handler"] in self.on_settled_handlers}
+        erase_unneeded(self.tasks, {*self.endings[EndingKind.FAILURE], *settled_ids}, now)
 
     def check_revision(self, task: TaskRow, revision: str) -> None:
         if revision != str(task.revision):

@@ -16,6 +16,7 @@ from typing import Final
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.tasks.controls.replays import was_undone
+from tasks_app.domain.tasks.ledger.watches import awaits_on_settled
 from tasks_app.domain.tasks.workflows.step_records import conceal
 from tasks_app.domain.tasks.workflows.steps import result_bytes
 from tasks_app.instants import to_datetime
@@ -73,7 +74,7 @@ def _needs_payload(tx: Tx, task: Task) -> bool:
     """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
-    return _awaits_on_failure(task) or _was_just_reconciled(tx, task)
+    return _awaits_on_failure(task) or _was_just_reconciled(tx, task) or awaits_on_settled(task.pk, tx.now_us)
 
 
 def _awaits_on_failure(task: Task) -> bool:

@@ -28,6 +28,7 @@ _RENEWAL_INTERVAL: Final = timedelta(hours=1)
 _LIFETIME: Final = WATCH_PERIOD + _RENEWAL_INTERVAL
 _CACHE_SIZE_MAX: Final = 20_000
 _COLUMNS: Final = ("ending_id", "namespace_id", "kind", "handler_ref", "task_id", "queue_id", "state", "revision")
+_EXPIRY_COLUMNS: Final = {EndingKind.FAILURE: "expires_at", EndingKind.SETTLEMENT: "settlements_expire_at"}
 _versions: dict[int, str] = {}  # by `handler_ref`. A handler's row never changes and is never deleted.
 
 
@@ -62,8 +63,8 @@ def watch(
         if handlers:  # Naming the others spares a scan of the endings that are left out.
             endings = endings.filter(handler_ref__in=known.exclude(handler__in=handlers))
         endings = endings.order_by("handler_ref", "pk")  # the order of the index
-    if kind is EndingKind.FAILURE:
-        _keep_watching(principal.namespace_id, handlers)
+    if kind in _EXPIRY_COLUMNS:
+        _keep_watching(principal.namespace_id, handlers, _EXPIRY_COLUMNS[kind])
     if kind is EndingKind.SETTLEMENT:
         # An older one may have had its follow-up task under an idempotency key that has expired since.
         endings = endings.filter(pk__gt=ids.id_floor(from_datetime(to_datetime(database_now_us()) - WATCH_PERIOD)))
@@ -75,21 +76,31 @@ def watch(
     return [Listed(*row) for row in endings.annotate(handler=name).values_list(*Listed._fields)[:limit]]
 
 
-def _keep_watching(namespace_id: str, handlers: Collection[str]) -> None:
+def _keep_watching(namespace_id: str, handlers: Collection[str], column: str) -> None:
     """Starts the handlers' watches, and renews those that are older than `_RENEWAL_INTERVAL`."""
     now = to_datetime(database_now_us())
     watches = FailureWatch.objects.filter(namespace_id=namespace_id, handler__in=handlers)
-    current = watches.filter(expires_at__gte=now + WATCH_PERIOD).values_list("handler", flat=True)
+    current = watches.filter(**{f"{column}__gte": now + WATCH_PERIOD}).values_list("handler", flat=True)
     if outdated := set(handlers) - set(current):
-        run_idempotent_transaction(partial(_renew, namespace_id, outdated, from_datetime(now + _LIFETIME)))
+        run_idempotent_transaction(partial(_renew, namespace_id, outdated, column, from_datetime(now + _LIFETIME)))
 
 
-def _renew(namespace_id: str, handlers: Collection[str], expires_at: int, tx: Tx) -> None:
+def _renew(namespace_id: str, handlers: Collection[str], column: str, expires_at: int, tx: Tx) -> None:
     """Creates the handlers' missing watches, and sets when they all expire."""
-    rows = [(namespace_id, handler, expires_at) for handler in sorted(set(handlers))]
+    rows = [(namespace_id, handler, 0) for handler in sorted(set(handlers))]
     insert = insert_statement("orbit_failure_watch", ("namespace_id", "handler", "expires_at"), rows)
     tx.execute(*tx.dialect.insert_ignore(insert))
-    FailureWatch.objects.filter(namespace_id=namespace_id, handler__in=handlers).update(expires_at=expires_at)
+    FailureWatch.objects.filter(namespace_id=namespace_id, handler__in=handlers).update(**{column: expires_at})
+
+
+def awaits_on_settled(task_id: str, now_us: int) -> bool:
+    """Whether the task has an unconfirmed settlement, and workers have been asking for those of its handler."""
+    settlement = Ending.objects.filter(task_id=task_id, kind=EndingKind.SETTLEMENT.value).first()
+    if settlement is None:
+        return False
+    handler = Handler.objects.filter(pk=settlement.handler_ref).values("handler")
+    watches = FailureWatch.objects.filter(namespace_id=settlement.namespace_id, handler__in=handler)
+    return watches.filter(settlements_expire_at__gt=to_datetime(now_us)).exists()
 
 
 def confirm(principal: Principal, ending_ids: Collection[str]) -> None:

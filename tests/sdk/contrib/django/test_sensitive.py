@@ -96,9 +96,11 @@ def test_flows_and_on_settled_pass_on_the_arguments_and_the_option(app, orbit, c
         seen.append(link)
 
     chain(note.si(LINK), send.si(LINK)).delay()
+    orbit.run_pending(app)
     unknown = send.delay(LINK).id
     orbit.become_unknown(unknown)
     orbit.reconcile_task(unknown, orbit.get_task(unknown).revision, decision="SUCCEEDED", reason="it arrived")
+    orbit.advance(2 * 86_400)  # No worker runs meanwhile.
     orbit.run_pending(app)
     orbit.advance(86_400)
     orbit.run_pending(app)

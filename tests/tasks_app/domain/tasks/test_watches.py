@@ -95,6 +95,34 @@ def test_a_watch_lapses_unless_it_is_renewed(tenant):
     assert [failed(tenant)] == listed(tenant)
 
 
+@pytest.mark.parametrize("end", ["confirmation", "lapse"])
+def test_sensitive_arguments_wait_for_on_settled_for_more_than_a_day(tenant, end):
+    def is_erased():
+        Erasure.objects.update(due_at=f.now())
+        erase_due()
+        return not Erasure.objects.exists()
+
+    settlements(tenant)
+    settled(tenant, sensitive=True)
+    f.execute("UPDATE orbit_event SET created_at = created_at - %s", [2 * 86_400 * f.SECOND])
+    assert not is_erased()
+
+    if end == "confirmation":
+        confirm(tenant.principal, [one.ending_id for one in settlements(tenant)])
+    else:
+        FailureWatch.objects.update(settlements_expire_at=f.now())
+
+    assert is_erased()
+
+
+def test_a_watch_of_settlements_records_no_failure(tenant):
+    settlements(tenant)
+    failed(tenant)
+
+    assert listed(tenant) == []
+    assert [failed(tenant)] == listed(tenant)
+
+
 def test_sensitive_arguments_are_kept_until_the_confirmation(tenant):
     def is_erased():
         Erasure.objects.update(due_at=f.now())

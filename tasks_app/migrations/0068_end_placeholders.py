@@ -59,6 +59,7 @@ def _cancel(cursor: Any, task_id: str, queue_id: str, application_id: str) -> No
         " WHERE task_id = %s",
         [event_id, now, task_id],
     )
+    cursor.execute("UPDATE orbit_task_tag SET final_state = 'CANCELED' WHERE task_id = %s", [task_id])
     cursor.execute(f"{_ENDING} AND {_IS_WATCHED}", [task_id, "FAILURE", None, task_id, now])
     cursor.execute(f"{_ENDING} AND h.handler_version = 'celery'", [event_id, "CELERY", "CANCELED", task_id])
     for name, row_id in (("queue", queue_id), ("application", application_id)):

@@ -10,7 +10,7 @@ receipts          RECEIPTS                  acceptance        the task has ended
 generated keys    SUCCEEDED                 acceptance        the task is deleted
 firings           TASKS                     the firing        the task has ended
 deleted plans     like dead letters         the deletion      its firings are deleted
-bursts            no period                                   the newest task of the debounce group has ended
+bursts            no period                                   the group's newest task has succeeded or is deleted
 unique keys       no period                                   the task that has the key has ended
 joined calls      TASKS                     the call          the task is deleted
 merged calls      one day                   the task's end

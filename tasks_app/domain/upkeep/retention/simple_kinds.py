@@ -67,7 +67,7 @@ def expiring_with_newest_task(name: str, model: type[Burst | UniqueKey], table: 
     kept_states = sorted(REPLAYABLE) if model is Burst else []
 
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-        # The IDs are hashes, so the whole table is read. It holds little more than the keys that are in use.
+        # The IDs are hashes, so the whole table is read. It holds the keys in use, and those of kept tasks.
         sql = f"SELECT {id_column}, task_id FROM {table} WHERE {id_column} > %s ORDER BY {id_column} LIMIT {size}"
         rows = tx.rows(sql, [after])
         return Found(_of_tasks_ended_before(rows, cutoff, kept_states), queries.last_id_if_full(rows, size))

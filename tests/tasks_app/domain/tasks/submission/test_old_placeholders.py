@@ -9,6 +9,7 @@ from django.db import connection
 
 from tasks_app import migrations
 from tasks_app.domain.tasks.ledger import watches
+from tasks_app.models import TaskTag
 from tasks_app.shared.endings import EndingKind
 from tasks_app.states import TaskState
 from tests.support.placeholders import PLACEHOLDER
@@ -26,7 +27,7 @@ def test_it_is_canceled_on_arrival_and_the_call_is_its_duplicate(tenant):
 
 
 def test_the_migration_ends_the_stored_ones(tenant):
-    waiting, canceled, delayed = (f.submit(tenant, delay_ms=PLACEHOLDER["delay_ms"]) for _ in range(3))
+    waiting, canceled, delayed = (f.submit(tenant, delay_ms=PLACEHOLDER["delay_ms"], tags=("t",)) for _ in range(3))
     f.cancel(tenant, canceled)
     f.execute("UPDATE orbit_task SET deadline_at = available_at + 1000 WHERE task_id <> %s", [f.id_of(delayed)])
     handlers = [row.handler for row in f.rows_of("orbit_handler")]
@@ -40,4 +41,5 @@ def test_the_migration_ends_the_stored_ones(tenant):
     assert [f.row(task).deadline_at for task in (waiting, canceled)] == [None, None]
     failures = watches.watch(tenant.principal, EndingKind.FAILURE, handlers)
     assert [failure.task_id for failure in failures] == [f.id_of(waiting)]
+    assert TaskTag.objects.get(task_id=f.id_of(waiting)).final_state == "CANCELED"
     assert_sound()

@@ -17,7 +17,7 @@ The argument `using` names a database, and `alias` a backend in TASKS.
 import logging
 
 from django.db import Error as DatabaseError
-from django.db import connections, router, transaction
+from django.db import InterfaceError, OperationalError, connections, router, transaction
 from django.db.models import Model, QuerySet
 
 from orbit_sdk.contrib.django.destinations import DEVELOPMENT, MAIN, alias_in, destination_of, orbit_backends
@@ -59,7 +59,7 @@ def development_guard(alias: str | None, using: str | None = None) -> "Developme
 def admit_worker(guard: ProjectGuard) -> None:
     """Raise ConfigError if the guard does not let a worker start on this database.
 
-    A database that is down or not yet migrated cannot be checked, and the worker may then start.
+    The error of a database that is down is raised too, because it may be a copy. One that is not yet migrated passes.
     """
     database = connections[router.db_for_write(OutboxEntry)]
     try:
@@ -71,6 +71,8 @@ def admit_worker(guard: ProjectGuard) -> None:
         if ProjectDatabase.objects.using(database.alias).exists():
             # This call also updates the fingerprint. A relay usually does, but none runs if a server reads the outbox.
             guard.require_original()
+    except (OperationalError, InterfaceError):
+        raise
     except DatabaseError as error:
         _log.warning("cannot check whether the project's database belongs to another environment: %s", error)
     finally:

@@ -11,7 +11,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.utils import timezone
 
 from orbit_sdk import SubmitTask
@@ -146,6 +146,15 @@ def test_a_worker_does_not_run_the_originals_tasks_on_a_copy(development, settin
     load_dump()
 
     with pytest.raises(CommandError, match=r"(?s)is a copy.*does not confirm Orbit's database.*orbit_recover"):
+        call_command("orbit_tasks_worker", "--no-relay")
+
+
+def test_a_worker_does_not_start_on_a_database_that_is_down_and_may_be_a_copy(development, settings):
+    settings.TASKS = {"default": {**BACKEND, "OPTIONS": {"NODE": {"URL": f"http://127.0.0.1:{free_port()}"}}}}
+    load_dump()
+    outage = Mock(side_effect=OperationalError("the database is down"))
+
+    with connection.execute_wrapper(outage), pytest.raises(OperationalError, match="is down"):
         call_command("orbit_tasks_worker", "--no-relay")
 
 

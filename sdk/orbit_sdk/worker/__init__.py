@@ -15,6 +15,19 @@ Each entry imports only those below it.
     databases/    keeps the connections of a Django project usable
     outcomes.py   turns a result or an exception into a report for Orbit
     reporting/    log events, JSON output and liveness; masks sensitive arguments
+
+These packages share some terms:
+
+- A *handler* is the function that runs a task, and a *slot* is the room for one running handler.
+- A *node* is a server. The worker *announces* its queues and handlers in `hello`, the first message of a connection,
+  and the server accepts them with `welcome`.
+- A *report* is an attempt's outcome, as the worker sends it in a `finish` message.
+- A worker that *drains* takes no more tasks, and finishes its attempts. A task with steps then *hands back*: it ends
+  its attempt before its next step, for another worker to continue.
+- An attempt *lingers* if its outcome was reported while its observers or its cleanup still block.
+- A handler is *stuck* if it keeps running well after its attempt has lost its lease or timed out.
+
+Times come from `elapsed()`, the monotonic clock by which leases are timed.
 """
 
 from typing import TYPE_CHECKING

@@ -1,12 +1,4 @@
-"""Defines the exceptions that end a handler, and converts each outcome to a report.
-
-A handler that returns is SUCCEEDED. `Retry` and unexpected exceptions report FAILED, and the task is retried if its
-policy allows. `Fail` reports a permanent failure. `Cancelled` reports CANCELED if the attempt was asked to stop.
-`Unknown` reports UNKNOWN, which a reconcile function or an operator must resolve. `Snooze` reports WAITING.
-
-A `Report` is what the worker sends in its `finish` message. `masked` and `masked_json` hide the arguments of the
-running task if it is sensitive, and change nothing otherwise.
-"""
+"""Defines the exceptions that end a handler, and converts each outcome to a report."""
 
 import traceback
 from collections.abc import Mapping, Sequence
@@ -184,7 +176,6 @@ class Report:
     hold: str | None = None
 
     def item(self, attempt_id: str, fencing_token: str) -> frames.FinishItem:
-        """Return the item of a `finish` message."""
         held = attempt_id, fencing_token
         if self.outcome == "SUCCEEDED":
             return frames.Succeeded(*held, frames.raw(self.result))
@@ -275,7 +266,6 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
 
 
 def _report_of_unknown(error: Unknown, *, with_traceback: bool) -> Report:
-    """Return an UNKNOWN report whose details have the step, and what is known about the exception's cause."""
     cause = error.__cause__
     details: dict[str, Any] = {} if error.step is None else {"step": error.step}
     if isinstance(cause, Fail):
@@ -289,7 +279,7 @@ def _report_of_unknown(error: Unknown, *, with_traceback: bool) -> Report:
 
 
 def _report_of_wait(suspended: Suspended) -> Report:
-    """Return a WAITING report. If the wait is the backoff before a retry, the report has that error too."""
+    """Return a WAITING report, with the error if the wait is the backoff before a retry."""
     wait, cause = encode_text(suspended.wait), suspended.retry_of
     if cause is None:
         return Report("WAITING", wait=wait, is_postponed=suspended.is_postponed)
@@ -298,10 +288,7 @@ def _report_of_wait(suspended: Suspended) -> Report:
 
 
 def _retry_message(retry: Retry) -> str:
-    """Return the message of a Retry. If it was given none, name the exception that led to it.
-
-    After `except TimeoutError: raise Retry()`, the report would otherwise not mention the timeout.
-    """
+    """Return the message of a Retry. If it was given none, name the exception that led to it."""
     cause = retry.__cause__ if retry.__suppress_context__ else retry.__context__
     if cause is None or retry.message != _RETRY_REQUESTED:
         return retry.message
@@ -346,7 +333,6 @@ def _details(details: Any) -> str | None:
 
 
 def _masked_details(text: str) -> str:
-    """Hide the arguments of a sensitive task in the JSON text of an error's details."""
     if attempt_scope.current().mask is None:
         return text
     details = decode(text, numbers=Numbers.LITERAL)

@@ -1,15 +1,11 @@
 """Runs a worker: one connection in an event loop, handlers in threads, coroutines or processes.
 
 The loop never runs a handler or waits for one, so a slow handler cannot delay lease renewals unless it holds the GIL.
-`Worker` creates a `Runtime` for each run. The runtime connects the worker's parts, and then reacts to three things:
+The runtime reacts to three things:
 
-1. A message arrives. `Link`, which owns the WebSocket, passes it to the protocol. When an attempt may begin, the
-   protocol calls `execute`, which builds the handler's context and starts the handler.
-2. A handler reports progress or ends. It puts that into the `Inbox` from its own thread. `_collect` passes it to the
-   protocol, and wakes the link's writer, which sends the resulting messages.
-3. Time passes. `_tick` runs the timers, such as for leases, and looks for handlers that block.
-
-Times come from `elapsed()`, the monotonic clock by which leases are timed.
+1. A message arrives. `Link` passes it to the protocol, which calls `execute` when an attempt may begin.
+2. A handler puts its progress or outcome into the `Inbox`. `_collect` passes that to the protocol.
+3. Time passes, and `_tick` runs the timers.
 """
 
 import asyncio
@@ -51,9 +47,8 @@ __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 TICK_SECONDS = 0.2
 # The least number of ticks during one lease. A renewal is due after a third of the lease, and must not be sent late.
 _TICKS_PER_LEASE_MIN = 15
-# During a drain, a task with steps is *handed back*: it ends its attempt before its next step, for another worker to
-# continue. That frees the task's resource key, and another task with the key could start while this one is half done.
-# So a task with a resource key first gets this share of the drain timeout to finish.
+# A hand-back frees the task's resource key, so another task with the key could start while this one is half done.
+# A task with a resource key therefore first gets this share of the drain timeout to finish.
 KEY_HOLDING_SHARE = 0.5
 
 
@@ -90,7 +85,7 @@ class Runtime:
         self._rest: asyncio.Event | None = None  # Setting it ends the long pause between two ticks of an idle worker.
         self._events = EventQueue(log)
         self.log_event = self._events.emit
-        self._pulse = Pulse(on_beat)  # It tells a supervisor or a health check that this loop still runs.
+        self._pulse = Pulse(on_beat)
         self._stopping = Stopping(key_holding_seconds=settings.drain_timeout * KEY_HOLDING_SHARE)
 
         # EXACT reads a fraction as a float, unless that would lose digits.
@@ -161,19 +156,16 @@ class Runtime:
         try:
             with guarded_forks():  # A process that a handler forks drops the worker's sockets and signal handlers.
                 await self._prepare()
-                await self._link.run()  # This connects and reconnects until the worker has drained or exits.
+                await self._link.run()
                 await self.shutdown.wait_for_observers()
             if self.protocol.draining:
-                # Handlers may have outlasted the drain, and only this process's exit stops their threads. If there are
-                # any, this starts a separate process, which waits for that exit and then reports their attempts.
+                # Only this process's exit stops the handlers that outlasted the drain, so another process reports them.
                 process_exit.report_afterwards(self.protocol, self._connector.credentials)
         finally:
             ticker.cancel()
             unfinished = self.shutdown.unfinished()
             for attempt in unfinished:
                 attempt.fail_pending_steps()  # Its handler would wait forever for the server to confirm a step.
-            # Waiting for the threads is pointless if one is occupied by an unfinished attempt, or by a *stuck* handler,
-            # which has kept running after its attempt ended.
             threads_can_end = not unfinished and not self._attempts.stuck
             self._runners.stop(join_threads=threads_can_end)
             # While any of the tasks' code still runs, the guard stays open, to kill its subprocesses at the exit.
@@ -187,11 +179,8 @@ class Runtime:
         return len(unfinished)
 
     async def _prepare(self) -> None:
-        """Wait until the pools' child processes have started, and then call `before_connecting`.
-
-        It returns early if the worker begins to drain.
-        """
-        starting = [child for pool in self._pools for child in pool.fill()]  # futures, one for each child
+        """Wait for the pools' child processes, and then call `before_connecting`, unless a drain begins first."""
+        starting = [child for pool in self._pools for child in pool.fill()]
         while not all(child.done() for child in starting):
             if self.protocol.draining:
                 return
@@ -201,10 +190,7 @@ class Runtime:
 
     @property
     def has_stuck_handlers(self) -> bool:
-        """Whether a task's code still runs although its attempt is over or cancelled. It could block Python's exit.
-
-        That code is a cancelled handler, even one that does not count as stuck yet, or a finished handler's observers.
-        """
+        """Whether a cancelled handler or a finished one's observers still run. They could block Python's exit."""
         has_cancelled_handler = self._attempts.stuck.watching
         has_blocked_observers = bool(self._attempts.lingering)
         return has_cancelled_handler or has_blocked_observers
@@ -232,11 +218,9 @@ class Runtime:
         self.shutdown.drain_ends_at = value
 
     def pause(self, paused: bool) -> None:
-        """Stop or resume taking new tasks."""
         self.intake.pause(paused)
 
     def announce(self, profile: Profile) -> None:
-        """Tell the server about new queues or handlers. Only a new connection can do so, so the worker reconnects."""
         self.intake.announce(profile)
 
     def wake(self) -> None:
@@ -249,7 +233,7 @@ class Runtime:
     async def _tick(self) -> None:
         """Run the timers for renewals, heartbeats, lease expiry and dead connections."""
         while True:
-            self._blockages.report_stall()  # Log it if this loop was blocked for long enough to miss a renewal.
+            self._blockages.report_stall()
             now = elapsed()
             longest_pause = self.protocol.leases.lease_seconds / _TICKS_PER_LEASE_MIN
             tick = min(TICK_SECONDS, longest_pause)
@@ -264,7 +248,6 @@ class Runtime:
             self._blockages.check(now)
             for pool in self._pools:
                 pool.maintain(now)
-            # Under a supervisor, stop if it has asked for that, or ask it for a new process if one is due.
             self.shutdown.follow_supervisor(now)
             self._link.wake_writer()
             self._link.abort_if_dead(now)
@@ -305,7 +288,6 @@ class Runtime:
             self._rest = None
 
     def _collect(self) -> None:
-        """Pass on everything that handlers have put into the inbox, and then wake the link to send it."""
         self._blockages.report_stall()  # First, so that the log can still name the handler that caused a stall.
         self._inbox.forward_updates()
         self._attempts.report_ended()
@@ -314,10 +296,7 @@ class Runtime:
         self._link.wake_writer()
 
     def _exit_if_crashed(self, task: asyncio.Task[None]) -> None:
-        """End the run if the tick or the link's writer has raised an exception.
-
-        Without them, the worker would stay connected and do nothing.
-        """
+        """End the run if the tick or the link's writer has raised, or the worker would stay connected and idle."""
         if task.cancelled():
             return
         error = task.exception()
@@ -328,20 +307,17 @@ class Runtime:
     # -- Called by the connector and the link
 
     def _on_credentials(self, credentials: Credentials) -> None:
-        """Pass a new URL or token to everything that submits child tasks."""
         self._publisher.use(credentials)
         for pool in self._pools:
             pool.credentials = credentials
 
     def _on_frame(self) -> None:
-        """After each frame, start threads for the inquiries that it has brought, and speed up the tick for new work."""
         self._inquiry_threads.start_taken()
         is_tick_resting = self._rest is not None
         if is_tick_resting and not self._is_idle():
             self.loop.call_soon(self.wake)  # This lets the link send its frames before the tick runs.
 
     def _on_welcome(self) -> None:
-        """Log the worker's start on its first connection, and a reconnection on each later one."""
         if self._was_connected:
             self.log_event("reconnected", node=self.protocol.node_id, running=self.protocol.slots.running)
             return
@@ -360,7 +336,6 @@ class Runtime:
     # -- Called by the protocol
 
     def execute(self, attempt: Attempt) -> None:
-        """Start the attempt's handler, or fail the attempt if the worker has none for it."""
         name, version = attempt.task["handler"], attempt.task["handler_version"]
         handler = self._handlers.get(name, version) or built_in_handler(name, version)
         if handler is None:

@@ -220,10 +220,7 @@ class Worker:
         return await self._work(EventLog(quiet, json), signals=False)
 
     async def _work(self, log: EventLog, *, signals: bool, ready: Callable[[], None] = lambda: None) -> int:
-        """Run one `Runtime` with the background jobs, and return the number of attempts left unfinished.
-
-        `ready` is called as soon as `stop` and the other controls have a runtime to act on.
-        """
+        """Run one `Runtime` with the background jobs. `ready` is called once `stop` has a runtime to act on."""
         if is_spawned_child():
             return 0
         if self._runtime is not None:
@@ -347,9 +344,8 @@ class Worker:
     def _normal_reserved_capacity(self) -> int:
         """Return the `normal_reserved_slots` to announce, which include the capacity for prefetched tasks.
 
-        Orbit lets urgent tasks (priority above 0) fill all of `prefetch` except the announced number. Suppose that a
-        worker has 10 slots, of which 2 are reserved, and a `prefetch` of 15. If it announced 2, it could get 13 urgent
-        tasks, which would fill every slot. So it announces 7, and gets at most 8.
+        Orbit lets urgent tasks fill all of `prefetch` except the announced number. Unless that number included the
+        prefetched tasks, urgent ones could fill every slot.
         """
         reserved = self.normal_reserved_slots
         if 0 < reserved < self.concurrency:
@@ -392,7 +388,6 @@ def _app_version() -> str | None:
 
 
 def _default_name() -> str:
-    """Return the host's name and the process id. If that is too long, its end is kept."""
     name = f"{socket.gethostname()}-{os.getpid()}"
     printable = "".join(character if character.isprintable() else "?" for character in name)
     return printable[-NAME_LENGTH_MAX:].strip()
@@ -411,7 +406,6 @@ def _knowing_queues(credentials: Credentials, queues: Sequence[str]) -> Credenti
 
 
 def _knowing_queue(credentials: Credentials, queue: str) -> Credentials:
-    """Return the credentials, with the queue's id added from Orbit if they do not list its name."""
     with suppress(UnknownQueue):
         _queue_id_with_retries(credentials, queue)
         return credentials  # They know the queue already.
@@ -439,7 +433,6 @@ def _queue_id_with_retries(credentials: Credentials, queue: str) -> str:
 
 
 def _check_libraries() -> None:
-    """Check that Python and the libraries in use have the private names on which the worker relies."""
     warn(python.untested_version())  # This does nothing on a tested version.
     expect(python.WORKER_NAMES)
     expect(optional.names_in_use())
@@ -451,14 +444,12 @@ def _check_libraries() -> None:
 class ExtensibleWorker(Worker):
     """The worker of the Django and Celery integrations. It is a subclass so that these methods are not public API.
 
-    The Django integration calls `announce` when it discovers a task that the worker did not know at its start. The
-    Celery integration uses the hooks from `use_pool` to `drain_within` to behave like `celery worker`.
+    The hooks from `use_pool` to `drain_within` let the Celery integration behave like `celery worker`.
     """
 
     adopts_queues = True  # False if the command line names the queues.
 
     def may_serve(self, queue_id: str) -> bool:
-        """Whether this worker serves the queue, or is allowed to add it."""
         return self.adopts_queues or queue_id in self.queue_ids
 
     def announce(self, queue_id: str) -> None:

@@ -1,10 +1,4 @@
-"""Opens each of a worker's connections for `Link`.
-
-It chooses the server, the token and the proxy, and decides whether a failure is worth a retry.
-
-A *node* is a server. On a new connection the worker sends the message `hello`, and the server accepts it with
-`welcome`. From then on the connection is *established*.
-"""
+"""Opens each connection: chooses the server, token and proxy, and decides whether a failure is worth a retry."""
 
 import asyncio
 import http.client
@@ -93,7 +87,6 @@ class Connector:
             raise ConnectionFailure(str(error) or type(error).__name__) from error
 
     def _failure_from_orbit(self, status: int, explanation: str) -> ConnectionFailure:
-        """Describe a handshake that Orbit refused. For a 404, add any likely mistake in the URL."""
         if status == http.client.NOT_FOUND:
             mistake = explain_path(self.credentials.url)
             if mistake:
@@ -110,7 +103,6 @@ class Connector:
         return ConnectionFailure(f"HTTP {status}, not from Orbit but probably from a proxy")
 
     def on_welcome(self) -> None:
-        """Note that the server has accepted the worker."""
         self._reachable = True
         self._tried_urls.clear()
         self._old_urls.clear()
@@ -184,7 +176,6 @@ class Connector:
         self._on_credentials(credentials)
 
     def _refused(self, failure: ConnectionFailure, reason: str) -> WorkerRefused:
-        """Log that the worker was refused, and return the exception to raise."""
         self._log_event("refused", reason=reason)
         detail = "" if reason == failure.reason else f" ({failure.reason})"
         return WorkerRefused(f"{self.credentials.url} refuses this worker: {reason}{detail}")
@@ -193,8 +184,7 @@ class Connector:
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
     """Connect to the server. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
     proxy = proxy_for(credentials.url) if credentials.use_proxy else None
-    # `proxy_errors` turns an unusable proxy into a ConfigError. `HiddenFrames` removes the library's stack frames from
-    # any exception, because their variables contain the token.
+    # The variables of the library's stack frames contain the token, so those frames are removed from any exception.
     with proxy_errors(credentials.url), HiddenFrames():
         websocket = await _Connect(
             credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
@@ -227,10 +217,7 @@ class _Connect(connect):
     """The client of `websockets`, with Orbit's handling of redirects."""
 
     def process_redirect(self, exc: Exception) -> Exception | str:
-        """Return the URL to follow, or `exc` to treat the redirect as an ordinary refusal.
-
-        A redirect counts as a refusal if it cannot be followed, or if it leads to a login page, such as a proxy's.
-        """
+        """Return the URL to follow, or `exc` to refuse a redirect that is invalid or leads to a login page."""
         try:
             target = super().process_redirect(exc)
         except (exceptions.InvalidURI, LookupError, ValueError):

@@ -1,13 +1,7 @@
 """Keeps a worker connected, and carries frames between its protocol and the WebSocket.
 
-`Link.run` opens a connection, sends `hello`, and passes each frame that arrives to the protocol. A second asyncio task,
-the *writer*, sends the protocol's frames whenever it is woken. If the connection is lost, `run` waits and reconnects.
-
-`run` ends when the worker has *drained*. A draining worker takes no more tasks and finishes its attempts. The server
-acknowledges the drain, and sends `drained` once the worker has no attempts left. A draining worker without a
-connection stops as soon as the protocol is *idle*, which means that leaving would lose no result.
-
-Times come from `elapsed()`, the worker's monotonic clock.
+`Link.run` ends when the server confirms a drain with `drained`. A draining worker without a connection stops as soon as
+leaving would lose no result.
 """
 
 import asyncio
@@ -41,11 +35,7 @@ _NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, goi
 
 
 class Link:
-    """Connects and reconnects during one run of a worker. It belongs to the event loop in which it is created.
-
-    It calls `on_welcome` when the server has accepted a connection, `on_frame` after each frame that it has received,
-    and `on_writer_done` with each connection's writer once that task has ended.
-    """
+    """Connects and reconnects during one run of a worker. It belongs to the event loop in which it is created."""
 
     def __init__(
         self,
@@ -63,7 +53,6 @@ class Link:
         self._on_writer_done = on_writer_done
         self._loop = asyncio.get_running_loop()
         self._frames_due = asyncio.Event()  # Wakes the writer.
-        # Wakes the writer at a time that the protocol has asked for.
         self._review_timer: asyncio.TimerHandle | None = None
         self._exiting = asyncio.Event()
         self._connection: ClientConnection | None = None
@@ -78,7 +67,7 @@ class Link:
                 await self._serve_connection()
                 failures = 0
             except ConnectionFailure as failure:
-                # `failures` sets the backoff, which starts over if the lost connection had been established.
+                # The backoff starts over if the lost connection had been established.
                 failures = 1 if self._protocol.connection.is_established else failures + 1
                 self._connector.on_failure(failure)
             finally:
@@ -86,8 +75,7 @@ class Link:
             if self._exiting.is_set() or (self._protocol.draining and self._protocol.idle):
                 return
             if self._protocol.is_drained:
-                # The drain is over, but handlers that have lost their lease still run. They need no connection, so
-                # wait for `exit` without reconnecting.
+                # Handlers that have lost their lease still run, but they need no connection.
                 await self._exiting.wait()
                 return
             delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
@@ -114,12 +102,10 @@ class Link:
         self._loop.call_later(CLOSE_SECONDS, self._abort_connection)  # In case the closing handshake hangs.
 
     def exit_if_nothing_to_drain(self) -> None:
-        """Exit if a draining worker is disconnected and has no result to deliver."""
         if self._protocol.draining and self._connection is None and self._protocol.idle:
             self.exit()
 
     def abort_if_dead(self, now: float) -> None:
-        """Drop the connection if a send is blocked, or if the server has been silent for too long."""
         cannot_send = self._sending_since is not None and now - self._sending_since > SEND_SECONDS_MAX
         if self._connection is not None and (cannot_send or self._protocol.connection.is_silent(now)):
             self._abort_connection()
@@ -182,14 +168,12 @@ class Link:
         self._on_frame()
 
     def _is_done(self) -> bool:
-        """Whether the worker has no further use for the current connection."""
         if self._exiting.is_set() or self._protocol.is_drained:
             return True
         is_server_stopping = self._protocol.connection.state is ConnectionState.NODE_DRAINING
         return is_server_stopping and self._protocol.idle
 
     async def _write(self, websocket: ClientConnection) -> None:
-        """Send the frames that are due, until the connection ends."""
         with contextlib.suppress(ConnectionClosed):
             while True:
                 await self._frames_due.wait()
@@ -212,10 +196,7 @@ class Link:
             self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Wake the writer at the next *review*, when the protocol reconsiders how many tasks to prefetch.
-
-        The protocol makes no review while it backs off after an error, so the timer does not fire before `retry_at`.
-        """
+        """Wake the writer when the protocol next reviews its reserve, which it does not do during a backoff."""
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
         if self._review_timer is None and review_at < math.inf:  # Infinity means that no review is planned.
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)

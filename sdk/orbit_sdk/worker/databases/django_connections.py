@@ -7,8 +7,7 @@ Each way of running a task has its own entry point:
 - `borrowed_connections` is for the in-memory Orbit, which runs a task inside the test's own transaction.
 - `ResettingExecutor` and `DatabaseThreads` are for the threads in which coroutines make their queries.
 
-The module also remembers every connection, to close it when its thread ends, and to leave it alone after a fork.
-Nothing here imports Django: in a program without it, these functions do nothing.
+In a program without Django, these functions do nothing.
 """
 
 import asyncio
@@ -111,7 +110,6 @@ def _has_left_autocommit(connection: Any, borrowed_transactions: frozenset[str])
 
 
 def _leave_atomic_blocks(connection: Any, depth: int) -> None:
-    """Roll back the open atomic blocks, except for the outermost `depth` of them."""
     left_open = open_blocks(connection)[depth:]
     if left_open:
         for block in reversed(left_open):
@@ -185,7 +183,7 @@ class DatabaseThreads:
             yield None
             return
         executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, thread_name_prefix="orbit-database")
-        use_executor(executor)  # From here on, this context's `sync_to_async` calls run in its thread.
+        use_executor(executor)
         executor.submit(reset_connections)
         try:
             yield executor
@@ -242,7 +240,6 @@ def _remember(connection: Any, **signal_arguments: Any) -> None:
 
 
 def _watch_new_connections() -> None:
-    """Have Django call `_remember` whenever it opens a connection. Repeated calls do nothing."""
     signals = sys.modules.get("django.db.backends.signals")
     if signals is not None:
         _remember_new_connections(signals)
@@ -250,7 +247,7 @@ def _watch_new_connections() -> None:
 
 @cache
 def _remember_new_connections(signals: ModuleType) -> None:
-    """Connect the signal. The cache makes this run only once."""
+    """Connect the signal, only once."""
     signals.connection_created.connect(_remember, dispatch_uid=__name__)
 
 
@@ -277,7 +274,6 @@ def reset_connections(*, keeps_own: bool = False) -> None:
 def _reset(connection: Any, keeps_own: bool) -> bool:
     """Reset one connection, and return whether the next task can use this connection object."""
     connection.queries_log.clear()
-    # On PostgreSQL and MySQL, a guard (`guard.py`) tracks whether the connection has failed, and who has used it.
     guard = guard_of(connection)
     if guard is not None:
         guard.between_tasks()  # This closes a failed connection, and has the next query check a surviving one.

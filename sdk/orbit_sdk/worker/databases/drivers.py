@@ -1,7 +1,4 @@
-"""Hides the differences between the drivers for PostgreSQL and MySQL.
-
-Here, `session` means a database session, as the driver's connection object. It is unrelated to a worker's session.
-"""
+"""Hides the differences between the drivers for PostgreSQL and MySQL."""
 
 from typing import Any
 
@@ -57,5 +54,4 @@ def refuses_writes(error: BaseException) -> bool:
 
 
 def has_no_free_connection(error: BaseException) -> bool:
-    """Whether connecting failed because the server has reached its limit of connections."""
     return code_of(error) in _FULL_CODES or any(text in str(error) for text in _FULL_TEXTS)

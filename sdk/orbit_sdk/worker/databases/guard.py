@@ -1,14 +1,11 @@
 """Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/silence.md).
 
-After a failover, an open connection may be closed, may never respond again, or may lead to a server that is now
-read-only. Django would keep using it. So each *connection* (Django's object) gets a `Guard`, which watches the
-*session* (the driver's connection) inside it. A session in one of those three states is *useless*. The guard closes it
-and drains its pool, if any, so that Django connects again. The guard finds a useless session in three ways:
+Django would keep using a useless session. The guard closes it and drains its pool, if any, so that Django connects
+again. It finds such a session in three ways:
 
 1. A call of the driver raises an error that shows it.
-2. A call does not return. A watchdog thread then *cuts* it, by shutting down its socket. Orbit's *own statements*, such
-   as the relay's, are cut after a time limit. A task's statement may be slow on purpose, so it is cut only if the
-   server's machine stops acknowledging packets.
+2. A call does not return, and a watchdog thread cuts it. Own statements have a time limit. A task's statement may be
+   slow on purpose, so it is cut only if the server's machine stops acknowledging packets.
 3. A *check* fails. That is a query, before a task's first one, which asks whether the session is read-only.
 
 While the main database cannot be reached, a task keeps trying to connect for a while. The guard also records each
@@ -122,8 +119,7 @@ def project_statements() -> Iterator[None]:
 def sparing_first_check() -> Iterator[None]:
     """Keep the block's statements from using up the check that precedes a task's first query.
 
-    It is for statements that Orbit runs on a task's behalf. The task's code may make its first query much later, and
-    the session can die in between, so that query still needs the check.
+    It is for statements that Orbit runs on a task's behalf. The session can die before the task's code uses it.
     """
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
@@ -172,7 +168,6 @@ def failure_behind(error: BaseException) -> Failure | None:
 
 
 def _guards() -> list["Guard"]:
-    """Return the guards of this thread's connections."""
     known = sys.modules["django.db"].connections.all(initialized_only=True)
     wrappers = [connection.wrap_database_errors for connection in known]
     return [wrapper for wrapper in wrappers if isinstance(wrapper, Guard)]
@@ -190,15 +185,13 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        # The session is checked up to twice for each task. `_is_check_due` causes a check before the next statement,
-        # which may be Orbit's own. The task's code may make its first query much later, so that query is preceded by a
-        # check too. `has_served_task` is true once the task's code has made a query.
+        # The session is checked before the next statement, which may be Orbit's own, and again before the first query
+        # of the task's code, which may come much later.
         self._is_check_due = False
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
         self._doublings = 0  # of RESPONSE_SECONDS
-        # False while the session has run only Orbit's own statements. Such a session has its original settings, so
-        # `django_connections.py` and `sharing.py` may keep it open for further use.
+        # False while the session has run only own statements. It then has its original settings, and may stay open.
         self.is_used_by_project = True
         self._install()
 
@@ -229,7 +222,6 @@ class Guard:
         self.has_served_task = False
 
     def end_work(self) -> None:
-        """After a task or a block of own statements, adjust the time limit and close the session if it is useless."""
         if self._was_cut:
             self._doublings = min(self._doublings + 1, DOUBLINGS_MAX)
         else:
@@ -245,7 +237,6 @@ class Guard:
     # -- Calls of the driver
 
     def __enter__(self) -> None:
-        """Have the watchdog watch the call of the driver that begins."""
         seconds_max = RESPONSE_SECONDS * 2**self._doublings if _is_own.get() else None
         request = Request(drivers.descriptor_of(self._connection.connection), seconds_max)
         watchdog.watch(request)
@@ -297,14 +288,12 @@ class Guard:
     # -- New sessions
 
     def _with_connect_timeout(self, get_params: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        """Return the connection's parameters, with a timeout for connecting unless the project has set one."""
         is_in_environment = self._connection.vendor == "postgresql" and "PGCONNECT_TIMEOUT" in os.environ
         if is_in_environment:
             return get_params()
         return {"connect_timeout": RESPONSE_SECONDS, **get_params()}
 
     def _connect(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
-        """Open a session, in place of Django's `get_new_connection`, and reset what the guard knows about it."""
         session = self._connect_with_waiting(connect, conn_params)
         if self._pool is not None:
             pools.note_user(self._connection)
@@ -354,10 +343,7 @@ class Guard:
         vars(error)["orbit_failure"] = Failure(self._connection.alias, has_waited)
 
     def _may_wait(self, until: float) -> bool:
-        """Whether the caller is a task that may keep waiting for the main database. See `waiting_for_database`.
-
-        With a pool it may not, because the pool has already waited for the timeout that the project has configured.
-        """
+        """Whether the caller is a task that may keep waiting for the main database. A pool has waited already."""
         if _is_own.get() or self._connection.alias != MAIN_ALIAS or self._pool is not None:
             return False
         is_cancelled = _is_cancelled.get()
@@ -415,10 +401,7 @@ class Guard:
             type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
-        """Check the session if that is due, and close it if it is useless. Then run Django's own health check.
-
-        This replaces `close_if_health_check_failed`, which Django calls before it creates a cursor.
-        """
+        """Check the session if that is due, and close it if it is useless. Django calls this before each cursor."""
         session = self._connection.connection
         is_due = self._is_check_due
         self._is_check_due = False

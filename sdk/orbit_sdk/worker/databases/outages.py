@@ -1,9 +1,6 @@
 """Tells an outage of a database from a task's own error, by trying a new connection.
 
-That happens only after `guard.py` has seen a connection fail, so a working database gets no extra statement.
-
-A *session* is the driver's connection inside one of Django's. A *guard* wraps each of Django's connections. It notes
-when sessions fail, and marks the errors that concern a whole connection with a `Failure`.
+That happens only after a guard has seen a connection fail, so a working database gets no extra statement.
 """
 
 import math
@@ -46,7 +43,7 @@ def is_caused_by_outage(error: BaseException, alias: str) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(is_caused_by_outage(member, alias) for member in error.exceptions)
     failure = guard.failure_behind(error)
-    # `has_waited` means that the task has already waited for a connection in vain, which needs no further check.
+    # A task that has already waited for a connection in vain needs no further check.
     return failure is not None and failure.alias == alias and (failure.has_waited or is_unusable(alias))
 
 
@@ -66,7 +63,6 @@ def _accepts_work(alias: str) -> bool:
                 # A project that never writes may use a read-only database on purpose.
                 if guard.has_refused_writes(alias) and drivers.is_read_only(session, connection.vendor):
                     return False
-        # `empty_pool` returns the project's pool only if its last request timed out although no session was in use.
         pool = guard.empty_pool(alias)
         if pool is not None:  # Tasks need the pool too, and it may reconnect only minutes after the outage.
             pool.putconn(pool.getconn(timeout=_POOL_SECONDS))

@@ -1,8 +1,4 @@
-"""Removes the sessions that a failover has left in Django's PostgreSQL pool.
-
-After a failover, a pooled session may be silent, or lead to a database that is now read-only. A *session* is a
-connection of the driver. `guard.py` decides when to call these functions.
-"""
+"""Removes the useless sessions that a failover has left in Django's PostgreSQL pool."""
 
 import math
 import time
@@ -22,7 +18,6 @@ _users: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # the pool of each of
 
 
 def pool_of(connection: Any) -> Any:
-    """Return the pool of one of Django's connections, or None if it has none."""
     return getattr(connection, "pool", None) if connection.settings_dict["OPTIONS"].get("pool") else None
 
 
@@ -74,7 +69,6 @@ class _LimitedCheck:
     seconds_max: float
 
     def __call__(self, session: Any) -> None:
-        # The watchdog's thread shuts down the session's socket if the time runs out, and then sets `was_cut`.
         request = Request(descriptor_of(session), self.seconds_max)
         watchdog.watch(request)
         try:

@@ -85,7 +85,6 @@ class SharedConnection:
         self._borrower = None
         try:
             self._connections[own.alias] = own
-            # The guard (`guard.py`) tracks the connection's state. `end_work` closes the connection if it has failed.
             guard = None if self._shared is None else guard_of(self._shared)
             if guard is not None:
                 guard.end_work()

@@ -13,7 +13,6 @@ from orbit_sdk.shared.watchdog import Watchdog, borrowed_socket
 KEEPALIVE_SECONDS = 10  # before the first probe, and between two of them
 KEEPALIVE_PROBES = 3
 
-# This thread shuts down the socket of a database call that is overdue. It checks the calls twice a second.
 watchdog = Watchdog("orbit-socket-watchdog", seconds=0.5)
 
 

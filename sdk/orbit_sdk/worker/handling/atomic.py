@@ -1,8 +1,7 @@
-"""Runs atomic tasks and steps, whose writes to a Django project's database must commit exactly once.
+"""Runs atomic tasks and steps.
 
-The function's result is stored in a *completion record*, in the same transaction as the function's own writes. A later
-attempt that finds the record returns its result, and does not call the function. After a lost worker, the record also
-answers Orbit's inquiry whether the task took effect.
+The function's result is stored in a completion record, in the same transaction as the function's own writes. A later
+attempt that finds the record returns its result, and does not call the function. The record also answers inquiries.
 
 This module must not import Django, so the Django integration implements `CompletionRecords` and registers it here.
 
@@ -112,7 +111,7 @@ def run_atomic_task(
     except CommitUnknown as error:
         raise Unknown(error, code="COMMIT_UNKNOWN") from error
     except RecordUnavailable as error:
-        # If the function has not begun, waiting is always safe. `cause` is the database's error, if there was one.
+        # If the function has not begun, waiting is always safe.
         cause = error.__cause__
         if has_begun and cause is not None and not may_repeat():
             # The task fails with the database's own error, whose chain of causes is kept.
@@ -123,8 +122,7 @@ def run_atomic_task(
 
 def find_completion(database: bool | str, ctx: Parent, payload: object) -> Done | NotDone:
     """Answer Orbit's inquiry about an atomic task. Raises RecordUnavailable, after which Orbit asks again."""
-    # If nothing is committed, `settle` also keeps the interrupted attempt from committing later. That makes NotDone
-    # safe.
+    # NotDone is safe, because `settle` keeps the interrupted attempt from committing later.
     text = require_records().settle(AtomicWork(ctx, database), int(ctx.fencing_token))
     return NotDone() if text is None else Done(decode(text, numbers=Numbers.LITERAL))
 
@@ -164,9 +162,8 @@ def atomic_step(
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
     """Run an atomic step, and return its committed result.
 
-    Suppose that the function raises, and the task catches the exception and continues as if the step had no effect. An
-    earlier attempt that has lost its lease may still be running, and could commit the step after all. So before the
-    exception is raised, earlier attempts are barred from committing. If one has already committed, its result is used.
+    The task may catch the function's exception, and continue as if the step had no effect. So earlier attempts, which
+    may still be running, are first barred from committing. If one has already committed, its result is used.
     """
     try:
         return records.run(work, function)
@@ -205,10 +202,7 @@ def _encoded(result: object) -> str:
 
 
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
-    """Return a step's result as JSON text, after checking the task's limits on steps.
-
-    Orbit would check them only after the commit.
-    """
+    """Return a step's result as JSON text. Raises Fail at a limit that Orbit would check only after the commit."""
     text = _encoded(marked(result))  # The marks let Decimals be read back as Decimals.
-    require_room(steps.done, f"step {name!r}", size=len(text.encode()))  # This raises Fail if the step does not fit.
+    require_room(steps.done, f"step {name!r}", size=len(text.encode()))
     return text

@@ -1,8 +1,4 @@
-"""Submits the child tasks of a handler, for `Context`.
-
-The *publisher* is the client that submits and reads children. `Work` is a generator that yields whatever it must wait
-for, so that threads and coroutines can both run it.
-"""
+"""Submits the child tasks of a handler, for `Context`."""
 
 from __future__ import annotations
 
@@ -186,8 +182,7 @@ def _gather(
         read_outcomes=partial(call_publisher, parent, publisher.outcomes),
         strict=strict,
     )
-    # This submits the children unless an earlier attempt has, and suspends the task until all have ended. Their results
-    # come back as JSON, which `with_restored_result` converts to the declared types.
+    # This submits the children unless an earlier attempt has, and suspends the task until all have ended.
     stored = yield from steps.gather(gather, check)
     outcomes = [with_restored_result(parent, child, outcome) for child, outcome in zip(children, stored, strict=True)]
     if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):

@@ -1,11 +1,7 @@
 """Defines `ctx`, the first argument of a handler: progress, cancellation, steps and child tasks.
 
-The worker creates a `Context` for each attempt. Its private members are hidden from handlers, but the rest of the
-worker uses them. The Django and Celery integrations reach them through `AttemptState`.
-
-The methods for steps and waits check their arguments, and leave the logic to `Steps` (`workflows/steps.py`). So that
-sync and async handlers can share that logic, it is written as generators (`Work`) that yield whatever they must wait
-for. `drive` runs such a generator in a thread, and `adrive` in a coroutine.
+The private members of `Context` are hidden from handlers, but the rest of the worker uses them. The Django and Celery
+integrations reach them through `AttemptState`. The logic of steps and waits is in `workflows/steps.py`.
 """
 
 from __future__ import annotations
@@ -81,7 +77,6 @@ class Context:
         self.started_at = time.time()
         self.args: list[Any] = []  # of a Django task or an App task; middleware can change them
         self.kwargs: dict[str, Any] = {}
-        # `tasks/execution.py` sets the next two, and `running/execution.py` puts them into the attempt's report.
         self._may_retry = True  # false after an exception that the task's `retry_on` does not list
         self._retry_requested = False  # true after an exception that `retry_on` lists, or after Retry
         self._publisher = publisher
@@ -273,7 +268,6 @@ class Context:
         return StepRunner(partial(self._step, StepOptions(once, refused, atomic, reconcile, reconcile_after, retry)))
 
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
-        """Check a step's function and options, and run the step. This implements `step` and `using(…).step`."""
         steps = self._require_steps()
         if isinstance(name, str) and name in steps.done:  # An earlier attempt has recorded it, so it is skipped.
             self._ungathered = None  # No warning: the skipped function may have gathered the child.
@@ -382,7 +376,6 @@ class Context:
             unknown = self._steps.open_step_error
             if unknown is not None and isinstance(error, Suspended):
                 raise unknown from unknown.__cause__
-            # `Steps.fail` prepares the steps for a retry, and returns the exception to report.
             failure = await adrive(self._steps.fail(error), aperform)  # `_failure_of` would block the event loop.
             if failure is not error:
                 raise failure from error
@@ -512,7 +505,7 @@ class Context:
         STEP_CHANGED if an earlier attempt submitted different children for this call. With `strict=False`, payloads may
         differ: equal children get their own results, and the others get the remaining results in order.
         """
-        adopted = adopt(self, children)  # This makes each task a child of this attempt.
+        adopted = adopt(self, children)
         self._ungathered = None
         steps = self._require_steps()
         check = self._cancellation.check_for_caller()
@@ -566,7 +559,6 @@ class AttemptState:
         self._context._adapt_step = adapt
 
     def convert_step_values(self, values: type[StepValues]) -> None:
-        """Use this class to convert the results of steps to and from JSON."""
         self._context._step_values = values
 
     def await_handler(self, handler: Awaitable[T]) -> Awaitable[T]:

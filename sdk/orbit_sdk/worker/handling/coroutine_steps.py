@@ -1,10 +1,6 @@
 """Tracks the steps and waits of an async handler, for `Context`.
 
-In a coroutine, `ctx.step`, `ctx.sleep` and the like return coroutines. The handler may run several at once, return
-while one is still running, or forget to await one.
-
-`Work` is the logic of one step or wait, as a generator that yields the operations it needs. `adrive` runs such a
-generator to its end, and awaits each operation with `aperform`.
+The handler may run several at once, return while one is still running, or forget to await one.
 """
 
 from __future__ import annotations
@@ -26,7 +22,6 @@ class CoroutineSteps:
         self._running: set[asyncio.Future[None]] = set()  # One for each coroutine that has started and not ended.
 
     def track(self, work: Work) -> Coroutine[Any, Any, Any]:
-        """Return a coroutine that does the work of a step or a wait."""
         coroutine = self._run_tracked(work)
         self._created.append(coroutine)
         return coroutine

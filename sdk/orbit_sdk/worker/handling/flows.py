@@ -3,7 +3,7 @@
 The handler goes through the flow in *stages*. For each stage, it submits child tasks with `ctx.gather`, waits for them,
 and passes their results to the next stage. A chain has a stage for each link, a group has one, and a chord has two.
 
-The payload is `{"flow": part, "given": [...]}`. A *part* is one of these:
+The payload is `{"flow": part, "given": [...]}`, where a part is one of these:
 
     {"handler": …, "handler_version": …, "queue": …, "args": […], "kwargs": {…}}    a task
     {"chain": [part, …]}    {"group": [part, …]}    {"chord": [part, …], "then": part}
@@ -41,7 +41,7 @@ _CANCEL_NOTICE_SECONDS: Final = 60.0  # how long a flow whose parts were refused
 def run_flow(ctx: Context, payload: Any) -> Any:
     """Run a flow, and return its result. If one of its parts fails, the flow fails with that part's error."""
     try:
-        flow = expanded(payload["flow"])  # This undoes the short form.
+        flow = expanded(payload["flow"])
         result = _run(ctx, flow, payload.get("given", []))
         return _with_decimals_marked(ctx, result)
     except ChildFailed as failure:
@@ -82,9 +82,8 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
     expires_in_ms = None
     deadline = ctx.task.deadline_at
     if deadline is not None:
-        # A later attempt must submit the same children under the same keys, although less time is left by then. So the
-        # time left is recorded as a step, and later attempts get the recorded value. The step's function is `max`,
-        # which keeps the value at 1 ms or more.
+        # A later attempt must submit the same children, although less time is left by then. So the time left is
+        # recorded as a step, whose function `max` keeps it at 1 ms or more.
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
@@ -130,7 +129,6 @@ def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Submi
 
 
 def _payload(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
-    """Return the payload of a part's child: a nested flow, or the arguments of a task."""
     if _is_nested_flow(part):
         return shortened(_with_decimals_marked(ctx, {"flow": part, "given": given}))
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]

@@ -20,7 +20,6 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.workflows.reconciling import accepts, checked_after_ms
 
-# A worker's first message, `hello`, lists its handlers, with one item for each.
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
 # The most that a reconcile function adds to its handler's item in `hello`.
 _DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')
@@ -29,8 +28,6 @@ EnterMiddleware = Callable[[Context, Any], AbstractContextManager[object]]  # ta
 
 
 class RunIn(enum.Enum):
-    """Where a handler runs."""
-
     THREAD = "thread"
     COROUTINE = "coroutine"
     PROCESS = "process"
@@ -54,7 +51,6 @@ class Reconciler:
 
     @property
     def declaration(self) -> dict[str, int]:
-        """The JSON members that announce this reconciler in its handler's item in `hello`."""
         return {"atomic": True} if self.atomic else {"reconcile_after_ms": self.after_ms}
 
 
@@ -73,10 +69,9 @@ class Handler:
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`.
     sensitive: bool = False
     # The Celery integration sets the next two. With `outlives_lease`, a lost lease neither kills the handler nor frees
-    # its slot. `ActiveAttempts.start` exempts a task that is safe to repeat, or that must not run alongside others.
+    # its slot, unless the task is safe to repeat or must not run alongside others.
     outlives_lease: bool = False
-    # The worker calls this after it has killed the handler's process to enforce a limit for it, such as a Celery task's
-    # time limit (`running/overseers.py`).
+    # The worker calls this after it has killed the handler's process for an overseer.
     on_kill: Callable[[Context, Report], None] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -102,7 +97,7 @@ class Handlers:
 
     def __init__(self) -> None:
         self._handlers: dict[tuple[str, str], Handler] = {}
-        self._announced_bytes = 0  # The size of their list in the worker's first message, `hello`.
+        self._announced_bytes = 0  # The size of their list in `hello`.
 
     def __len__(self) -> int:
         return len(self._handlers)
@@ -163,12 +158,10 @@ class Handlers:
         return handler
 
     def let_outlive_lease(self, name: str, version: str, on_kill: Callable[[Context, Report], None]) -> None:
-        """Let a registered handler continue after a lost lease, and give it an `on_kill` callback."""
         self._handlers[name, version] = replace(self._handlers[name, version], outlives_lease=True, on_kill=on_kill)
 
 
 def _size_in_hello(name: str, version: str, *, has_reconcile: bool) -> int:
-    """Return the most bytes that a handler's item adds to the message `hello`."""
     size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1  # with its comma
     return size + _DECLARATION_BYTES if has_reconcile else size
 

@@ -1,9 +1,7 @@
 """Shortens the payload and the result of a flow that would exceed Orbit's size limits. Other flows are unchanged.
 
-A *flow* is a chain, a group or a chord, and a *part* is a task or a nested flow. In the ordinary form (`flows.py`),
-each task is a JSON object. The short form stores what tasks have in common only once, as templates:
-`{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`, where the
-optional `members` differ from the template's.
+The short form stores what tasks have in common only once: `{"templates": [task, …], "short": part}`. Each task in
+`part` is `[template's index, args, members]`, where the optional `members` differ from the template's.
 
 The short result of a group is `{"$orbit.results_of": ids}`. Code that reads the flow's result gets the parts'
 results from those tasks, with `full_result`.
@@ -52,7 +50,6 @@ def shortened(payload: dict[str, Any]) -> dict[str, Any]:
     # By a task's handler and the names of its members: the template's index, and the template.
     templates: dict[tuple[str, ...], tuple[int, dict[str, Any]]] = {}
 
-    # `shorten` adds to `templates` whenever it meets a task of a new shape.
     def shorten(task: Mapping[str, Any]) -> list[Any]:
         shape = (task["handler"], *task)
         if shape not in templates:
@@ -91,7 +88,7 @@ def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
 
 def short_result(task_ids: Sequence[str]) -> dict[str, str]:
     """Return the result of a group that refers to its tasks instead of containing their results."""
-    return {_RESULTS_OF: packed(task_ids)}  # The IDs become one string, which `unpacked` splits again.
+    return {_RESULTS_OF: packed(task_ids)}
 
 
 def has_short_result(result: object) -> bool:

@@ -30,7 +30,6 @@ def _line(level: int, message: str, error: BaseException | None = None) -> str:
 
 
 def _exception_of(exc_info: object) -> BaseException | None:
-    """Return the exception for the argument `exc_info` of a log call: that exception, or the one being handled."""
     if isinstance(exc_info, BaseException):
         return exc_info
     return sys.exc_info()[1] if exc_info else None
@@ -47,8 +46,7 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
     ) -> None:
         super().__init__(logging.getLogger(_OWN_LOGGER), extra)
         self._write = write
-        # `masking` returns the context that hides a sensitive task's arguments. Each log call enters it again, because
-        # a thread that the task starts does not inherit the attempt's context variables.
+        # Each log call enters this again, because a thread that the task starts lacks the attempt's context variables.
         self._masking = masking
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
@@ -67,7 +65,6 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
             super().log(level, msg, *args, **{**kwargs, "stacklevel": stacklevel})
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
-        """Add the task's ids to a record for `logging`, as attributes and in front of its message."""
         extra = self.extra or {}
         kwargs["extra"] = {**extra, **(kwargs.get("extra") or {})}
         result = f" result {extra['result_id']}" if "result_id" in extra else ""

@@ -1,1 +1,4 @@
-"""Pauses the intake, starts handlers, and collects their outcomes."""
+"""Pauses the intake of tasks, starts handlers, and collects their outcomes.
+
+Everything here runs in the connection's event loop, except the methods that are marked for other threads.
+"""

@@ -1,13 +1,7 @@
 """Follows each attempt from the start of its handler until that handler and its observers have ended.
 
-Normally a handler returns, its observers (log handlers, signal receivers and cleanup) run in its thread, and
-`report_ended` passes the outcome to the protocol. Two things can block that thread, and Python cannot kill it:
-
-- The observers block. `report_known_outcomes` then reports the outcome without them, and the attempt *lingers*.
-- The handler keeps running well after its attempt has lost its lease or timed out. It is *stuck*, and is given up with
-  `abandon`.
-
-Either way, the slot is reused, and a new thread replaces the blocked one. `BlockageMonitor` calls those two methods.
+Python cannot kill a thread. So if an attempt lingers or its handler is stuck, its slot is reused, and a new thread
+replaces the blocked one.
 """
 
 from orbit_sdk.worker.handling.context import Context
@@ -25,10 +19,7 @@ from orbit_sdk.worker.session.protocol import WorkerProtocol
 
 
 class ActiveAttempts:
-    """Starts and cancels handlers for `Runtime`, and passes their outcomes to the protocol.
-
-    It is used in the connection's event loop only.
-    """
+    """Starts and cancels handlers for `Runtime`, and passes their outcomes to the protocol."""
 
     def __init__(
         self, protocol: WorkerProtocol, runners: Runners, inbox: Inbox, lingering: LingeringAttempts, pulse: Pulse
@@ -53,12 +44,10 @@ class ActiveAttempts:
         return sorted({context.task.handler for context in self._contexts.values()})
 
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
-        """Run a handler in its thread, coroutine or child process."""
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
-        # Only Celery's handlers have `outlives_lease`. If such a task is not safe to repeat, its attempt is *awaited*:
-        # even after a lost lease, the server delays the task's next run until the attempt ends. So the handler may
-        # continue without its lease, unless a key forbids other tasks to run alongside it (`exclusive`).
+        # The server delays the next run of a Celery task that is not safe to repeat until its attempt ends. So the
+        # handler may continue without its lease, unless a key forbids other tasks to run alongside it.
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
@@ -85,7 +74,7 @@ class ActiveAttempts:
             if not was_lingering:  # A lingering attempt's outcome is already reported.
                 was_stuck = self._report(attempt, report)
             was_replaced = was_lingering or was_stuck
-            # A lingering or stuck attempt's thread was replaced and is now free again, so the pool has one too many.
+            # The replaced thread is free again, so the pool has one too many.
             if was_replaced and run_in is not RunIn.COROUTINE:
                 self._runners.threads.retire_one()
 

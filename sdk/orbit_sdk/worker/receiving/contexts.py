@@ -15,17 +15,12 @@ from orbit_sdk.worker.workflows.steps import Steps
 
 
 class HandBackRule(Protocol):
-    """Decides whether a task with steps *hands back*: it ends its attempt early, to continue on another worker.
-
-    That happens between steps, when its worker is shutting down. `Stopping` implements this.
-    """
+    """Decides whether a task with steps hands back. `Stopping` implements this."""
 
     def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool: ...
 
 
 class ContextFactory:
-    """Creates the context of each attempt that `Runtime` starts."""
-
     def __init__(
         self, inbox: Inbox, publisher: ChildPublisher, leases: LeaseClock, stopping: HandBackRule, numbers: Numbers
     ) -> None:
@@ -45,7 +40,6 @@ class ContextFactory:
             on_log=partial(self._inbox.write_log, attempt),
         )
         if handler.steps:
-            # `attempt.steps` has what earlier attempts have recorded, and `report_step` records a new step.
             context._steps = Steps(
                 context.task,
                 attempt.steps,
@@ -60,7 +54,7 @@ class ContextFactory:
     # -- In the handlers' threads
 
     def _now(self) -> datetime:
-        """Return the current time by the server's clock. `elapsed()` reads this machine's monotonic clock."""
+        """Return the current time by the server's clock."""
         return datetime.fromtimestamp(self._leases.server_time(elapsed()), UTC)
 
     def _should_hand_back(self, context: Context) -> bool:

@@ -58,7 +58,6 @@ class Inbox:
         self.wake()
 
     def wake(self) -> None:
-        """Wake the loop from a handler's thread, unless a wake-up is already pending."""
         if not self._is_wake_up_pending:
             self._is_wake_up_pending = True
             try:
@@ -75,7 +74,6 @@ class Inbox:
         self._on_wake()
 
     def forward_updates(self) -> None:
-        """Pass log lines, steps and progress to the protocol."""
         while self._log_lines:
             self._protocol.write_log(*self._log_lines.popleft())
         while self._steps:
@@ -92,6 +90,5 @@ class Inbox:
             self._protocol.progress(attempt, progress)
 
     def take_ended(self) -> Iterator[tuple[Attempt, Report | None]]:
-        """Remove and yield the queued outcomes."""
         while self._ended:
             yield self._ended.popleft()

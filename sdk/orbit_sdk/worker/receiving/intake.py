@@ -1,8 +1,4 @@
-"""Controls which tasks a worker asks for: whether it is paused, and which queues and handlers it announces.
-
-To *announce* is to list them in `hello`, the first message of a connection. A `Profile` has the content of that
-message.
-"""
+"""Controls which tasks a worker asks for: whether it is paused, and which queues and handlers it announces."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -18,7 +14,7 @@ OBSERVERS_BLOCKED = "the log handlers, signal receivers or cleanup of finished t
 
 
 class Intake:
-    """Combines what the program has asked for with what the worker can run. Used in its event loop only."""
+    """Combines what the program has asked for with what the worker can run."""
 
     def __init__(
         self,
@@ -49,10 +45,9 @@ class Intake:
             self._link.wake_writer()
 
     def update_pause(self) -> None:
-        """Pause the worker if the program has asked for that, or if too many attempts linger. Otherwise, resume.
+        """Pause while the program asks for it or too many attempts linger, and otherwise resume.
 
-        An attempt lingers if its outcome is reported, but its logging or cleanup is still blocked. Each one keeps a
-        thread and perhaps a database connection, so their number needs a limit.
+        Each lingering attempt keeps a thread and perhaps a database connection, so their number needs a limit.
         """
         paused = self._is_pause_requested or len(self._lingering) > self._profile.concurrency
         if paused != self._protocol.paused:

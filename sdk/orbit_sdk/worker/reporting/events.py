@@ -1,10 +1,4 @@
-"""Lists the worker's log events, and logs or prints them.
-
-The worker's parts name an event and pass its fields. The tables below give each event's level and text.
-
-An event is either *printed* to standard output or *logged* through `logging`. A *quiet* worker prints nothing. In the
-texts, a *node* is a server.
-"""
+"""Lists the worker's log events with their levels and texts, and logs or prints them."""
 
 import asyncio
 import contextvars
@@ -171,7 +165,6 @@ def configured_level() -> int:
 
 
 def _own_level() -> int:
-    """Return the level that is set on Orbit's own loggers, or NOTSET."""
     return logger.level or logging.getLogger("orbit_sdk").level
 
 

@@ -51,7 +51,6 @@ def use_json_output() -> ExitStack:
 
 
 def is_console(handler: logging.Handler) -> bool:
-    """Whether the handler writes to standard output or standard error."""
     if not isinstance(handler, logging.StreamHandler) or handler.stream is None:
         return False
     console_streams = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
@@ -94,7 +93,6 @@ class _JsonFormatter(logging.Formatter):
         return json.dumps(line, default=str)
 
     def _details_of(self, record: logging.LogRecord) -> dict[str, object]:
-        """Return a record's event fields, task ids, traceback and stack, as far as it has them."""
         details: dict[str, object] = dict(getattr(record, "orbit_fields", {}))
         details |= {name: getattr(record, name) for name in ("task_id", "attempt_id") if hasattr(record, name)}
         if record.exc_info or record.exc_text:
@@ -153,7 +151,6 @@ def _is_json_line(text: str) -> bool:
 
 
 def _print_exception(kind: type[BaseException], error: BaseException | None, frames: TracebackType | None) -> None:
-    """Print an uncaught exception as JSON. This replaces `sys.excepthook`."""
     text = "".join(traceback.format_exception(kind, error, frames))
     line = {"event": "exception", "level": "ERROR", "thread": threading.current_thread().name, "traceback": text}
     sys.stderr.write(json.dumps(line) + "\n")

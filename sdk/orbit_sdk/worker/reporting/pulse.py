@@ -1,7 +1,7 @@
-"""Tells a supervisor or a health check that a worker's event loop is running.
+"""Sends a worker's beats.
 
-Each report is a *beat*. It also says when the running attempts will have timed out, so that a supervisor can tell a
-task that blocks the loop within its timeout from a process that hangs.
+A beat also says when the running attempts will have timed out, so that a supervisor can tell a task that blocks the
+loop within its timeout from a process that hangs.
 """
 
 import math
@@ -37,7 +37,6 @@ class Pulse:
         return self._reported_at + BEAT_SECONDS - time.monotonic()
 
     def tick(self, *, is_connected: bool, running: int, lease_seconds: float) -> None:
-        """Note the worker's state, and send a beat if one is due."""
         self._state = (is_connected, running, lease_seconds)
         if self.seconds_until_due <= 0:
             self._report()

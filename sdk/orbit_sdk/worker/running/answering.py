@@ -1,11 +1,6 @@
 """Calls the reconcile function that an inquiry asks for, and turns its result or exception into an answer.
 
-An *inquiry* is Orbit's question whether the work of an UNKNOWN task took effect. `inquiry_threads.py` calls this module
-in a thread for each one.
-
-The function returns Done, NotDone, or None if it cannot tell. If it raises Fail, the finding is FAILED. Any other
-exception gives UNDECIDED, and the task stays UNKNOWN. `inquiry.call` is set if the question is about one step: it names
-that step's reconcile function and arguments.
+If the function raises Fail, the finding is FAILED. Any other exception gives UNDECIDED, and the task stays UNKNOWN.
 """
 
 import inspect
@@ -73,7 +68,7 @@ def _find_answer(
         report = report_of_exception(error, asked_to_stop=False, with_traceback=with_traceback)
         if not isinstance(error, Fail):
             context.log.warning("reconciling %s raised %s", task.handler, type(error).__name__, exc_info=error)
-        release_locals(error)  # This frees the variables that the traceback keeps alive.
+        release_locals(error)
         finding = Finding.FAILED if isinstance(error, Fail) else Finding.UNDECIDED
         return Answer(finding, error=report)
 
@@ -98,8 +93,8 @@ def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context)
     if handler is None or reconciler is None or inquiry.kind != reconciler.kind:
         option = "atomic" if inquiry.kind == "ATOMIC" else "reconcile"
         raise ConfigError(f"on this worker, {context.task.handler} does not have the option {option}")
-    # This converts the payload to its annotated type. It avoids `handler.checked_payload`, which raises Fail for an
-    # invalid payload. That would count as the answer FAILED, although it says nothing about the work.
+    # `handler.checked_payload` would raise Fail for an invalid payload. That would count as the answer FAILED, although
+    # it says nothing about the work.
     payload = context.task.payload if handler.reader is None else handler.reader(context.task.payload)
     return partial(reconciler.function, context, payload)
 
@@ -128,7 +123,6 @@ def _middleware_of_step(handler: Handler | None, context: Context) -> Iterator[N
 
 
 def _answer_of(return_value: Done | NotDone | None, *, is_step: bool) -> Answer:
-    """Convert the return value of a reconcile function. A result that cannot be stored leaves the task undecided."""
     if return_value is None:
         return Answer(Finding.UNDECIDED)
     if isinstance(return_value, NotDone):

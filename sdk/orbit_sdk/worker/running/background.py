@@ -79,8 +79,6 @@ class _WatchedEvent(threading.Event):
 
 
 class _Runner(threading.Thread):
-    """The thread of one job."""
-
     def __init__(self, job: Job, on_failure: Callable[[], None]) -> None:
         function = job.func if isinstance(job, partial) else job
         super().__init__(name=getattr(function, "__qualname__", type(function).__name__), daemon=True)

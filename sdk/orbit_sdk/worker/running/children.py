@@ -1,11 +1,4 @@
-"""The worker's side of one child process: starting it, supervising its job, and ending it.
-
-A *job* is one attempt that the child runs. `pool.py` keeps the children, and `processes.py` is the code inside them.
-These are processes of the operating system, and unrelated to child tasks.
-
-An *overseer* is a function that the child sends to the worker, for limits that the child cannot enforce itself. The
-worker calls it while the job runs. If it returns a report, the worker kills the child and uses that report.
-"""
+"""The worker's side of one child process: starting it, supervising its job, and ending it."""
 
 import multiprocessing
 import os
@@ -109,20 +102,12 @@ class Child:
     ) -> Report:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone.
 
-        Until the report arrives, each round of the loop does three things:
-
-        1. It tells the child about a cancellation, a renewed lease or new credentials.
-        2. It handles one message from the child, such as a log line.
-        3. It calls the job's overseer, if the child has set one.
-
-        The child is killed if it outlasts its timeout, or if its overseer says so. It is also killed soon after its
-        lease is lost. The exception is a Celery task that is not safe to repeat (`outlives_lease`): it may continue
-        without a lease, until the server says that it must stop.
+        The child is killed if it outlasts its timeout, if its overseer says so, or soon after its lease is lost. An
+        attempt that `outlives_lease` may continue without one, until the server says that it must stop.
         """
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent_cancel_reason: str | None = None
         sent_status = (sent_cancel_reason, job.lease_ends_at, job.credentials)
-        # `hard_deadline` follows from the attempt's timeout: no renewal extends the lease beyond it.
         kill_at = attempt.hard_deadline + OVERDUE_SECONDS
         overseer: Overseer | None = None
         while elapsed() < kill_at:
@@ -142,7 +127,7 @@ class Child:
                         on_outcome(outcome)
                     case SetOverseer() as change:
                         overseer = change.overseer
-                    case Spent():  # The child has reached its limit of tasks or of memory.
+                    case Spent():
                         self.is_spent = True
                     case str(text):
                         context._write_log(text)
@@ -157,8 +142,7 @@ class Child:
                 # The server has not allowed the attempt to continue, and the task's next run waits for its end.
                 break
             if context.cancel_reason != sent_cancel_reason:
-                # The child must be told of the cancellation first, because calling the overseer can block on a
-                # database.
+                # The child must be told first, because the overseer can block on a database.
                 continue
             verdict = overseer(context, self.pid)
             if verdict is not None:
@@ -172,8 +156,7 @@ class Child:
     def _kill_for_overseer(self) -> None:
         """Kill the child at its overseer's request.
 
-        The task's function may have returned just before the kill, and the child then has dismissed its overseer. The
-        overseer's report, such as of an exceeded time limit, would be wrong. So this raises EOFError in that case.
+        Raises EOFError if the task's function returned just before the kill, which voids the overseer's report.
         """
         self.kill()
         self._process.join(_STATUS_SECONDS)
@@ -181,7 +164,6 @@ class Child:
             raise EOFError("it had just dismissed its overseer, so its outcome is unknown")
 
     def _last_messages(self) -> Iterator[object]:
-        """Yield the messages that the killed child has left in the pipe."""
         with suppress(EOFError, OSError):  # the end of the pipe, perhaps within a message
             while self._pipe.poll():
                 yield self._pipe.recv()

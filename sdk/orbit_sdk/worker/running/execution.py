@@ -1,9 +1,4 @@
-"""Runs one handler and turns its result or exception into a report.
-
-`Runners` calls it in a thread or an event loop, and `processes.py` in a child process. The outcome is *announced* to
-the worker before its *observers* run: log handlers, error trackers and a project's signal receivers. If those block,
-the worker can report the outcome without them (see `lingering.py`).
-"""
+"""Runs one handler, in a thread, an event loop or a child process, and turns its result or exception into a report."""
 
 import asyncio
 import contextvars
@@ -43,8 +38,7 @@ def execute(
 
 def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     writer.set(context._write_log)  # `TaskLogHandler` copies log records to the task's log through this.
-    # This lets the client see which attempt is submitting. If Orbit was restored from a backup, the attempt may be a
-    # repeat, and the client then marks its submissions as possible repeats too.
+    # The client needs the attempt, to mark its submissions as possible repeats if Orbit was restored from a backup.
     attempt_scope.begin(context.fencing_token, context.task.origin)
     # The client logs a warning through this if the handler occupies its slot while it waits for another task.
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -94,8 +88,8 @@ async def execute_coroutine(
 def will_return(result: object, *, has_receivers: bool) -> None:
     """Announce the running handler's result before the handler returns it.
 
-    The handler of a Django task sends the signal `task_finished` before it returns. It calls this first, so that the
-    worker can report the result even if a receiver blocks. `has_receivers` makes the worker wait longer for them.
+    A Django task's handler calls this before it sends `task_finished`, whose receivers may block. `has_receivers` makes
+    the worker wait longer for them.
     """
     ending = _ending.get()
     if ending is not None:
@@ -121,13 +115,11 @@ class _Ending:
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
     def announce(self, outcome: KnownOutcome, has_receivers: bool = False) -> None:
-        """Pass the outcome to `on_outcome`, unless one has been announced already."""
         on_outcome, self.on_outcome = self.on_outcome, None
         if on_outcome is not None:
             on_outcome(outcome, has_receivers)
 
     def announce_error(self, error: BaseException, has_receivers: bool = False) -> Report:
-        """Announce the outcome of an attempt that `error` ends, and return its report."""
         asked_to_stop = self.context.cancelled
         report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
         # The context has these two flags from the task's option `retry_on`, or from a step that has used up its tries.
@@ -153,7 +145,6 @@ class _Ending:
         return report
 
     def conclude_error(self, raised: BaseException) -> Report:
-        """Announce and log the handler's exception, and return its report."""
         # `_failure_of` prepares the task's steps for a retry, and may substitute another exception.
         error = self.context._failure_of(_exception_to_report(raised))
         report = self.announce_error(error)
@@ -166,7 +157,6 @@ _ending: contextvars.ContextVar[_Ending | None] = contextvars.ContextVar("orbit_
 
 
 def _log_error(error: BaseException, context: Context) -> None:
-    """Log an exception with its traceback, unless it is one of those that end an attempt on purpose."""
     if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     elif isinstance(error, Unknown) and isinstance(error.__cause__, Exception):
@@ -174,11 +164,7 @@ def _log_error(error: BaseException, context: Context) -> None:
 
 
 def _exception_to_report(error: BaseException) -> BaseException:
-    """Choose the exception to report if `error` is a group, as a TaskGroup raises. Otherwise return `error`.
-
-    An Unknown or Died in the group takes precedence. If all members are Suspended, one of them is reported. In any
-    other case, the group itself is.
-    """
+    """Choose the exception to report if `error` is a group, as a TaskGroup raises. Otherwise return `error`."""
     leaves = _leaves(error)
     for leaf in leaves:
         if isinstance(leaf, Unknown | Died):
@@ -189,7 +175,6 @@ def _exception_to_report(error: BaseException) -> BaseException:
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
-    """Return the exceptions in a group and its nested groups, or the exception itself if it is no group."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     return [leaf for member in error.exceptions for leaf in _leaves(member)]

@@ -61,7 +61,6 @@ class ThreadPool:
         self._usable += 1
 
     def _assign(self, job: _Job) -> None:
-        """Give the job to the thread that became idle last, or put it into the backlog if all are busy."""
         with self._lock:
             if self._idle_inboxes:
                 self._idle_inboxes.pop().put(job)
@@ -100,7 +99,7 @@ class CoroutineLoop:
         # The coroutines that have not begun. Whichever thread removes one owns it: to run it, or to discard it.
         self._waiting: dict[str, Coroutine[Any, Any, None]] = {}
         self._stopped = False
-        # A *probe* is a callback that shows whether the loop runs. This is when the unanswered one was sent, if any.
+        # When the unanswered probe was sent, if there is one.
         self._probed_at: float | None = None
 
     def submit(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -146,10 +145,7 @@ class CoroutineLoop:
             self._loop.call_soon_threadsafe(self._loop.stop)
 
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Run the loop until `stop`, and restart it if a task ends it.
-
-        asyncio leaves `run_forever` when any task raises SystemExit or KeyboardInterrupt, or stops the loop.
-        """
+        """Run the loop until `stop`. A task can end `run_forever` by raising SystemExit or KeyboardInterrupt."""
         while not self._stopped:
             with errors_printed("an asyncio task", also=KeyboardInterrupt):
                 loop.run_forever()

@@ -1,13 +1,7 @@
 """Gives each inquiry a thread, so that a reconcile function that hangs takes no slot and delays no other task.
 
-An *inquiry* is Orbit's question whether the work of an UNKNOWN task took effect. `answering.py` finds the answer.
-
 An async reconcile function must run in the same event loop as its task, because async HTTP or database clients work
-only in the loop in which they have connected. A worker has up to three loops:
-
-- The connection's loop talks to Orbit, and runs none of the program's code.
-- The `CoroutineLoop` runs coroutine handlers.
-- The *lasting loop* runs async Django tasks. Each has a thread, but all share this loop for the life of the process.
+only in the loop in which they have connected.
 """
 
 import asyncio
@@ -33,10 +27,7 @@ CALLS_PER_HANDLER_MAX = 16
 
 
 class InquiryThreads:
-    """Runs the inquiries that the worker has taken on, and calls `on_answer` whenever an answer is ready to be sent.
-
-    It belongs to the connection's event loop.
-    """
+    """Runs inquiries, and calls `on_answer` when an answer is ready. It belongs to the connection's loop."""
 
     def __init__(
         self,
@@ -58,12 +49,10 @@ class InquiryThreads:
         self._running: set[Inquiry] = set()
 
     def start_taken(self) -> None:
-        """Start a thread for each inquiry that the worker has taken on since the last call."""
         while self._inquiries.taken:
             self._start(self._inquiries.taken.popleft())
 
     def _start(self, inquiry: Inquiry) -> None:
-        """Start the inquiry's thread, or decline the inquiry if too many earlier calls are still running."""
         limit = self._reached_limit(inquiry)
         if limit is not None:
             self._decline(inquiry, "RECONCILE_STUCK", f"{limit} earlier calls of the function have not returned")
@@ -75,7 +64,6 @@ class InquiryThreads:
             self._decline(inquiry, "THREAD_NOT_STARTED", f"the thread for the function did not start: {error}")
 
     def _reached_limit(self, inquiry: Inquiry) -> int | None:
-        """Return the limit that the running calls for this task or its handler have reached, or None."""
         calls_for_task = sum(other.task["task_id"] == inquiry.task["task_id"] for other in self._running)
         if calls_for_task >= CALLS_PER_TASK_MAX:
             return CALLS_PER_TASK_MAX
@@ -97,7 +85,6 @@ class InquiryThreads:
 
     def _call(self, inquiry: Inquiry) -> None:
         handler = self._handlers.get(inquiry.task["handler"], inquiry.task["handler_version"])
-        # If the reconcile function is async, `find_answer` passes its awaitable to `wait`. Choose the loop for that.
         is_coroutine = handler is not None and handler.run_in is RunIn.COROUTINE
         wait: Callable[[Awaitable[object], OfferedTask], object]
         if is_in_a_django_project() and not is_coroutine:
@@ -111,10 +98,7 @@ class InquiryThreads:
                 self._loop.call_soon_threadsafe(self._end, inquiry, answer)
 
     def _wait_in_coroutine_loop(self, inquiry: Inquiry, awaitable: Awaitable[object], _task: OfferedTask) -> object:
-        """Await an async reconcile function in the event loop of coroutine handlers, and block until it has ended.
-
-        `find_answer` also passes the task, which only `wait_in_lasting_loop` needs.
-        """
+        """Await an async reconcile function in the event loop of coroutine handlers, and block until it has ended."""
         outcome: Future[object] = Future()
 
         async def call() -> None:

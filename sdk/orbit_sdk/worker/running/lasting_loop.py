@@ -3,10 +3,9 @@
 A module-level client, such as an HTTP client, binds its network connections to a loop. If each attempt had a new loop,
 the client would break in the second attempt. So attempts share one loop, which lasts as long as the process.
 
-But a task that blocks the shared loop, such as with `time.sleep`, delays all the others. To find such a task, a
-watching thread sends the loop a *probe*: a callback that should run at once. While the probe is overdue, the time is
-charged to the task whose code is running. After BLOCKING_SECONDS, that task gets a new loop for each attempt. It stays
-in the shared loop only if it keeps sockets open there, which `_Selector` detects.
+But a task that blocks the shared loop delays all the others. A watching thread probes the loop, and charges delays to
+the task whose code is running. After BLOCKING_SECONDS, that task gets a new loop for each attempt, unless it keeps
+sockets open in the shared one.
 
 "Task" and `name` mean an Orbit task and its handler's name, unless the text says "asyncio task".
 """
@@ -78,8 +77,7 @@ class _LastingLoop:
 
     def _reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        # This lock lets attempts into the loop one at a time. If the first of ten blocks the loop at once, the other
-        # nine are still outside, and can use new loops instead.
+        # Attempts enter the loop one at a time, so that if one blocks it at once, the others can still use new loops.
         self._entry = threading.Lock()
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._runs: set[_Run] = set()
@@ -111,10 +109,7 @@ class _LastingLoop:
         return result
 
     def held_up_seconds(self) -> float:
-        """Return for how long one attempt has been blocking others in the loop. It is 0 for an attempt that is alone.
-
-        `BlockageMonitor` reads this to decide whether a stuck handler makes a restart necessary.
-        """
+        """Return for how long one attempt has been blocking others in the loop, or 0 if it is alone there."""
         return self._blocked_seconds if len(self._runs) > 1 else 0.0
 
     # -- In the attempt's thread
@@ -129,7 +124,6 @@ class _LastingLoop:
             return None
         blocked_seconds_max = WAIT_SECONDS_MAX
         if task.attempt_timeout_ms is not None:
-            # An attempt waits for a blocked loop for at most a quarter of its timeout.
             blocked_seconds_max = min(blocked_seconds_max, task.attempt_timeout_ms / 1000 / 4)
 
         def wait_unless_blocked(wait: Callable[..., bool]) -> bool:
@@ -155,7 +149,6 @@ class _LastingLoop:
         return loop if loop_responds else None
 
     def _needs_own_loop(self, name: str) -> bool:
-        """Whether the task is known to block the loop, and has no open connections that are bound to it."""
         history = self._histories[name]
         if not history.is_blocking or history.keeps_connections:
             return False
@@ -205,8 +198,7 @@ class _LastingLoop:
         if run is not None:
             self._owners[task] = run
             task.add_done_callback(self._owners.pop)
-            # Asyncio tasks that a library starts are not cancelled with the attempt: a connection pool needs them
-            # later.
+            # A library's asyncio tasks are not cancelled with the attempt: a connection pool needs them later.
             if not _is_called_by_a_library(run.name):
                 run.subtasks.add(task)
                 task.add_done_callback(run.subtasks.discard)
@@ -215,7 +207,6 @@ class _LastingLoop:
     # -- In the watching thread
 
     def _watch(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
-        """Probe the loop while it is in use, and charge each delay to the attempt whose code is running."""
         while self._needs_watching.wait():
             self._needs_watching.clear()
             answered = _probe(loop)
@@ -230,7 +221,6 @@ class _LastingLoop:
             time.sleep(_SAMPLE_SECONDS)
 
     def _charge_sample_to(self, run: _Run | None) -> None:
-        """Add _SAMPLE_SECONDS to the time for which this attempt's task has blocked the loop. None is no attempt."""
         if run is None:
             return
         run.has_blocked = True
@@ -268,7 +258,6 @@ def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _probe(loop: asyncio.AbstractEventLoop) -> threading.Event:
-    """Return an event that is set as soon as the loop runs a callback."""
     answered = threading.Event()
     loop.call_soon_threadsafe(answered.set)
     return answered
@@ -286,11 +275,7 @@ def _is_importing(thread: threading.Thread) -> bool:
 
 
 def _is_called_by_a_library(task_name: str) -> bool:
-    """Whether the code that is creating an asyncio task belongs to a library.
-
-    That code is the nearest frame outside asyncio and Orbit. It counts as a library if its file is in `site-packages`
-    or `dist-packages`, unless it is in the same top-level package as the task.
-    """
+    """Whether the nearest caller outside asyncio and Orbit is in an installed package other than the task's own."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         if package not in ("asyncio", "orbit_sdk"):

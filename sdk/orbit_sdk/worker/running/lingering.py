@@ -1,8 +1,6 @@
 """Tracks attempts whose outcome is known, but whose observers or cleanup still run.
 
-*Observers* are the code that reacts to an outcome: log handlers, error trackers and a project's signal receivers. They
-normally end at once, and the outcome is reported after them, so that whoever reads it also sees their effects. If they
-block, the outcome is reported without them, and the attempt *lingers*.
+Observers normally end at once. The outcome is reported after them, so that whoever reads it also sees their effects.
 """
 
 from orbit_sdk.worker.running.execution import KnownOutcome
@@ -24,8 +22,7 @@ class LingeringAttempts:
 
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases
-        # The outcomes, each with the time at which it stops waiting. A `KnownOutcome` is a function that returns the
-        # report.
+        # The outcomes, each with the time at which it stops waiting.
         self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
         self._reported_at: dict[Attempt, float] = {}
 
@@ -33,10 +30,8 @@ class LingeringAttempts:
         return len(self._reported_at)
 
     def note_outcome(self, attempt: Attempt, outcome: KnownOutcome, has_receivers: bool) -> None:
-        """Remember an attempt's outcome, and until when it may wait for its observers."""
         due_at = elapsed() + WAIT_SECONDS
         if has_receivers:
-            # Signal receivers get longer, but not beyond the attempt's timeout or the task's deadline (`time_limit`).
             due_at = max(due_at, min(elapsed() + RECEIVERS_SECONDS, self._leases.time_limit(attempt)))
         self._known.setdefault(attempt, (due_at, outcome))
 

@@ -1,8 +1,4 @@
-"""Lets a handler in a child process have its worker watch it, for limits that the child cannot enforce itself.
-
-An *overseer* is a function that the child sends to the worker, which calls it while the job runs. The Celery
-integration uses overseers for time limits and slow hooks.
-"""
+"""Lets a handler in a child process set an overseer. The Celery integration does so for time limits and slow hooks."""
 
 from collections.abc import Callable
 from contextvars import ContextVar

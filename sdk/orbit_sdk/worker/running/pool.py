@@ -1,12 +1,7 @@
 """Keeps the child processes in which handlers run. A thread of the worker supervises each busy child.
 
-These are processes of the operating system, for handlers with `process=True` and for Celery's prefork pool.
-`children.py` controls one of them, and `processes.py` is the code inside it.
-
-`execute` takes an idle child, runs one attempt in it, and gives it back. Starting and ending a child is slow, so both
-happen in a thread of their own, and a future stands for the child that is starting. Each child has an *index*. A child
-whose index is below the pool's `size` is replaced when it ends, and its successor takes over the index. Any other child
-was started on demand, and is not replaced.
+Starting and ending a child is slow, so both happen in a thread of their own. A child whose *index* is below the pool's
+`size` is replaced when it ends, and its successor takes over the index. Any other child was started on demand.
 """
 
 import enum
@@ -58,7 +53,7 @@ class PoolOptions:
     start: StartProcess = spawn
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
     routine: Routine = Routine()  # each child's setup, and its limits of tasks and memory
-    # Builds the report if a child gives none. The default is `report_of_loss`.
+    # Builds the report if a child gives none.
     on_loss: Callable[[Attempt, Context, Loss, str], Report | None] = lambda attempt, *loss: report_of_loss(*loss)
 
 
@@ -200,7 +195,6 @@ class Pool:
             raise NotStarted("the worker is shutting down")
 
     def _starting_child(self) -> Future[Child]:
-        """Return a child that is starting already, or else start one with the lowest free index."""
         self._require_open()
         if self._idle:
             return self._idle[0]
@@ -208,7 +202,6 @@ class Pool:
         return self._replace(free_index, old=None)
 
     def _give_back(self, child: Child) -> None:
-        """Make a child idle after its job, or end it if it can take no other."""
         with self._lock:
             self._busy.discard(child)
             if child.is_spent or self._is_closed:
@@ -221,8 +214,7 @@ class Pool:
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
         """In another thread, end `old` and start the next child with that index. The caller holds the lock.
 
-        The returned future stands for the new child, and is added to `_idle`. If `old` is None, there is nothing to
-        end. If `old` was started on demand, beyond the pool's size, it gets no successor, and the future is unused.
+        The returned future stands for the new child. It is unused if `old` was started on demand, and has no successor.
         """
         future: Future[Child] = Future()
         future.add_done_callback(lambda _: self._on_started())
@@ -244,10 +236,7 @@ class Pool:
         return future
 
     def _renew(self, index: int, old: Child | None, future: Future[Child] | None) -> None:
-        """Do the work of `_replace`, in its thread: end `old`, if any, and resolve `future` with a new child.
-
-        If `future` is None, or the child does not start, the index becomes free.
-        """
+        """Do the work of `_replace`, in its thread. Without a `future`, or if no child starts, the index is freed."""
         if old is not None:
             old.ask_to_exit()
             old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)

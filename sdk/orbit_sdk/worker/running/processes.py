@@ -2,13 +2,11 @@
 
 The worker sends a `Job` (one attempt), then `(cancel_reason, lease_ends_at, credentials)` whenever one of those
 changes, and None to make the child exit. The child sends "ready" once. For each job, it sends any log lines, progress
-and `SetOverseer` messages, an `Outcome`, perhaps `Spent`, and last the `Report`. `children.py` is the other side.
-`SetOverseer` gives the worker a function that decides when to kill the child, such as at a time limit.
+and `SetOverseer` messages, an `Outcome`, perhaps `Spent`, and last the `Report`.
 
 The child watches the job's lease itself, in case its worker is frozen. When the lease expires, the child cancels the
-handler, and kills its own process KILL_SECONDS later. A job with `outlives_lease` is a Celery task that is not safe to
-repeat, and so should not be killed halfway. The child then leaves the stopping to the worker, and kills itself only if
-the worker stays silent for FROZEN_SECONDS.
+handler, and kills itself KILL_SECONDS later. A job with `outlives_lease` should not be killed halfway, so the child
+then kills itself only if the worker stays silent for FROZEN_SECONDS.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
 """
@@ -130,8 +128,7 @@ def is_spawned_child() -> bool:
 def serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> bool:
     """Run jobs until the worker asks this child to exit.
 
-    Return True if that is because the worker stops, and False if the child has reached a limit and is being replaced.
-    `template.py` needs to know, to decide which exit handlers run.
+    Return True if the worker stops, and False if the child is being replaced. That decides which exit handlers run.
     """
     inherit_json_output()
     _separate_from_worker(pipe)
@@ -143,7 +140,6 @@ def serve(pipe: Connection, credentials: Credentials, routine: Routine | None = 
 
 
 def _separate_from_worker(pipe: Connection) -> None:
-    """Make this child ignore stop signals, lead its own process group, and keep its pipe from its subprocesses."""
     for number in STOP_SIGNALS:  # a service manager sends them to every process of the worker
         # Not SIG_IGN, which programs that a handler starts would inherit.
         signal.signal(number, lambda number, frame: None)
@@ -159,7 +155,6 @@ def _separate_from_worker(pipe: Connection) -> None:
 
 
 def _exit_with_descendants() -> NoReturn:
-    """Kill this process and its process group at once."""
     if sys.platform != "win32":
         with suppress(ProcessLookupError):  # a handler has moved this process to another group
             os.killpg(os.getpid(), signal.SIGKILL)
@@ -183,7 +178,6 @@ class _JobRunner:
         self._next_progress_at = 0.0  # 0.0 while no thread runs `_send_progress_regularly`
 
     def run(self, index: int) -> None:
-        """Set up the child, and run jobs until the worker asks it to exit."""
         if self._routine.set_up is not None:
             self._routine.set_up(index)
         self._pipe.send("ready")
@@ -216,7 +210,6 @@ class _JobRunner:
         return self._jobs.get()
 
     def _is_spent(self, jobs: int) -> bool:
-        """Whether the child has reached its limit of tasks or of memory after this many jobs."""
         max_tasks = self._routine.max_tasks
         if max_tasks and jobs >= max_tasks:
             return True
@@ -263,10 +256,7 @@ class _JobRunner:
             self._next_progress_at = elapsed() + PROGRESS_SECONDS
 
     def _listen(self) -> None:
-        """Handle the worker's messages, and watch the running job's lease between them.
-
-        A message is None (exit), a `Job`, or a tuple with the running job's new status.
-        """
+        """Handle the worker's messages, and watch the running job's lease between them."""
         context: Context | None = None
         lease_ends_at = math.inf
         cancel_reason: str | None = None
@@ -318,8 +308,7 @@ class _JobRunner:
     def _watch_lease(self, context: Context, ends_at: float, *, worker_knows: bool) -> None:
         """Wait for the worker's next message. If the lease ends first, cancel the handler; later, end the process.
 
-        Any message from the worker ends the wait, and `_listen` then calls this again. `worker_knows` means that the
-        worker itself has reported the lost lease. So it is not frozen, and can stop a job with `outlives_lease`.
+        If `worker_knows` of the lost lease, it is not frozen, and can stop a job with `outlives_lease` itself.
         """
         if self._pipe.poll(max(0.0, ends_at - elapsed())):
             return

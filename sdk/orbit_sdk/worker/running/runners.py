@@ -47,8 +47,6 @@ class Runners:
     """Starts the handlers of a worker's attempts.
 
     It calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread.
-    The arguments of `on_outcome` are the attempt, a function that returns its report, and a flag that is true if a
-    project's signal receivers run next.
     """
 
     def __init__(
@@ -82,8 +80,7 @@ class Runners:
     def withdraw(self, attempt: Attempt) -> None:
         """Return a task to its queue if it is a coroutine that has not begun."""
         if self.coroutines.withdraw(attempt.attempt_id):
-            # The attempt reports a wait until a time that has passed. That queues the task again, and uses none of its
-            # retries.
+            # A wait until a time that has passed queues the task again, and uses none of its retries.
             until = format_instant(OfferedTask(attempt.task).available_at)
             self._on_end(attempt, Report("WAITING", wait=encode_text({"until": until})))
 
@@ -112,8 +109,7 @@ class Runners:
     async def _run_coroutine(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         report = None
 
-        # `database_thread` is bound by the `async with` below. It runs the coroutine's `sync_to_async` calls, and is
-        # None without Django.
+        # The `async with` below binds `database_thread`, which is None without Django.
         def on_outcome(outcome: KnownOutcome, has_receivers: bool) -> None:
             if database_thread is None:
                 self._on_outcome(attempt, outcome, has_receivers)

@@ -1,9 +1,5 @@
 """Finds handlers that keep running after their attempt has ended. Python cannot kill a thread or a coroutine.
 
-An attempt has *ended* if its lease is lost for certain and it may not continue without one, or if it has reached its
-`hard_deadline`, which follows from its timeout. Its handler is *stuck* if it still runs GRACE_SECONDS later, or
-OVERDUE_SECONDS after the hard deadline if that is sooner.
-
 A stuck handler whose task keeps its place may still succeed, but other tasks may be waiting for it. It is *hopeless*
 once it has outlasted its time limit by far. Only the end of the process then frees that place.
 """
@@ -38,7 +34,6 @@ class StuckHandlers:
         return bool(self._watched or self._stuck)
 
     def watch(self, attempt: Attempt) -> None:
-        """Start to watch the handler of an attempt that has been cancelled."""
         if attempt not in self._stuck:
             self._watched.setdefault(attempt, None)
 
@@ -50,7 +45,6 @@ class StuckHandlers:
         return was_stuck
 
     def find_hopeless(self, now: float) -> Attempt | None:
-        """Return an attempt that keeps its place, and whose handler is not expected to end."""
         for attempt in self._stuck:
             long_timed_out = now >= attempt.hard_deadline + AFTER_TIMEOUT_SECONDS
             long_expired = now >= attempt.expires_at + AFTER_DEADLINE_SECONDS

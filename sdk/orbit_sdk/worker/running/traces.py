@@ -50,7 +50,6 @@ def _span(context: Context) -> AbstractContextManager[Any]:
 
 
 def set_outcome(span: Any, outcome: str) -> None:
-    """Record the attempt's outcome on what `attempt_span` has yielded."""
     if span is None:
         return
     with errors_printed("updating a span"):

@@ -8,8 +8,6 @@ from orbit_sdk.worker.session.attempts import Attempt
 
 
 class Event(NamedTuple):
-    """The name and the fields of a log event."""
-
     name: str
     fields: dict[str, Any]
 

@@ -1,8 +1,4 @@
-"""Defines what a worker knows about one attempt, from its offer until the server has acknowledged its result.
-
-The *handler* is the function that runs the task. `start`, `renew`, `release`, `finish` and `cancel` are messages
-between the worker and the server. Most are batches, with one *item* for each attempt.
-"""
+"""Defines what a worker knows about one attempt, from its offer until the server has acknowledged its result."""
 
 from __future__ import annotations
 
@@ -29,9 +25,6 @@ class Phase(enum.Enum):
                         STARTED_AHEAD ── not needed ► RELEASING ── released ► (removed)
 
     An attempt is STARTED_AHEAD if the server started it with the offer, and it waits for a slot.
-
-    In the diagram, STARTED is the server's reply to `start`. A *slot* is the room for one running handler. To *release*
-    an offer is to return it to the server without running it.
     """
 
     OFFERED = "offered"
@@ -70,14 +63,14 @@ class Attempt:
     log: LogBuffer | None = None  # The log lines that were not sent yet.
     report: Report | None = None  # The outcome, once the handler has ended.
     report_rejected: bool = False  # The server has already replied INVALID to a report.
-    # The attempt that takes over this one's slot. Its start is sent with this attempt's `finish`.
+    # Its start is sent with this attempt's `finish`.
     successor: Attempt | None = None
 
     # Why the handler is cancelled.
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
     has_timed_out: bool = False  # It ran for longer than its timeout.
-    expired: bool = False  # The lease expired by the worker's clock. The server may still renew it.
-    lost: bool = False  # The lease is lost for certain. For the server, the attempt has ended before its handler.
+    expired: bool = False
+    lost: bool = False
 
     # The next three are for a Celery task that is not safe to repeat. Stopping it would leave its work half done.
     # `ActiveAttempts` sets the first two when the handler starts.
@@ -103,8 +96,7 @@ class Attempt:
     def reports_its_end(self) -> bool:
         """Whether the server must learn when the handler ends, even if the lease is lost by then.
 
-        The task's retry, or the next task with its key, must not run alongside this handler. So the worker keeps
-        sending renewals as a sign that the handler still runs, and finally reports its end.
+        The task's retry, or the next task with its key, must not run alongside this handler.
         """
         return self.is_awaited or self.keeps_place
 
@@ -141,7 +133,6 @@ class StepReport:
         self.committed: Future[None] = Future()
 
     def item(self) -> frames.StepItem:
-        """Return the item of a `step` message."""
         step = self.attempt_id, self.attempt.fencing_token, self.name
         if self.event == "DONE":
             return frames.StepDone(*step, result=frames.raw(self._result), wait=self._wait)
@@ -152,5 +143,4 @@ class StepReport:
 
     @property
     def is_pending(self) -> bool:
-        """Whether the handler still waits for this report to be committed."""
         return self in self.attempt.step_reports

@@ -1,8 +1,4 @@
-"""Defines the state that `WorkerProtocol` keeps for one connection to a server. Each connection gets a new one.
-
-The worker opens a connection with the message `hello`. The server accepts it with `welcome`. The worker later
-reports each attempt's outcome in a `finish`, and changes its capacity with a `resize`.
-"""
+"""Defines the state that `WorkerProtocol` keeps for one connection to a server."""
 
 import enum
 from dataclasses import dataclass
@@ -27,8 +23,6 @@ class ConnectionState(enum.Enum):
 
 @dataclass(slots=True)
 class Connection:
-    """The timers and negotiated settings of one connection. All times are by the worker's clock."""
-
     state: ConnectionState = ConnectionState.CLOSED
     hello_sent_at: float = 0.0
     last_received_at: float = 0.0
@@ -48,7 +42,6 @@ class Connection:
 
     @classmethod
     def opened(cls, now: float, capacity: int) -> "Connection":
-        """Return a connection whose `hello` is sent at `now` and announces `capacity`."""
         return cls(
             state=ConnectionState.CONNECTING,
             hello_sent_at=now,
@@ -59,7 +52,6 @@ class Connection:
 
     @property
     def is_established(self) -> bool:
-        """Whether the server has accepted the `hello`."""
         return self.state in (ConnectionState.OPEN, ConnectionState.NODE_DRAINING)
 
     def is_silent(self, now: float) -> bool:
@@ -67,7 +59,6 @@ class Connection:
         return now - self.last_received_at > SILENCE_SECONDS_MAX
 
     def back_off(self, now: float) -> None:
-        """Delay further requests. The delay doubles with each consecutive error."""
         delay = min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN * 2.0 ** min(self.consecutive_errors, _DOUBLINGS_MAX))
         self.consecutive_errors += 1
         self.retry_at = now + delay

@@ -1,8 +1,4 @@
-"""Starts and cancels the handlers of attempts for `WorkerProtocol`, as their leases begin and end.
-
-A lease has *expired* when the worker's own clock says so, and the server may still renew it. It is *lost* when that is
-certain, as after a refused renewal. Either one cancels the handler. A *slot* is the room for one running handler.
-"""
+"""Starts and cancels the handlers of attempts, as their leases begin and end."""
 
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -51,26 +47,21 @@ class HandlerControl:
         for attempt in self._slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
-                # `hard_deadline` is shortly after the attempt's timeout, and no renewal extends a lease beyond it. So
-                # if that time has come, the lease has ended because the attempt timed out.
+                # No renewal extends a lease beyond `hard_deadline`, so at that time the timeout is what has ended it.
                 attempt.has_timed_out |= now >= attempt.hard_deadline
                 self._cancel_without_lease(attempt)
 
     def lose_lease(self, attempt: Attempt) -> None:
-        """Give up an attempt whose lease is lost for certain, and cancel its handler.
+        """Give up an attempt whose lease is lost, and cancel its handler.
 
-        The handler may take a while to stop. In two cases, the worker keeps sending renewals meanwhile, so that the
-        server knows that the handler still runs:
-
-        - The task or one of its steps has a reconcile function. If the server asked that function now, it could answer
-          that the work has had no effect, just before the handler completes the work.
-        - The attempt `reports_its_end`: the task's retry, or the next task with its key, must wait for the handler.
+        Until the handler stops, renewals continue as a sign that it still runs, if the attempt `reports_its_end` or has
+        a reconcile function. That function could otherwise find no effect just before the handler completes the work.
         """
         self._slots.lease_lost(attempt)  # This forgets the attempt, but its handler still occupies a slot.
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
         has_reconcile_function = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
         if attempt.phase is Phase.RUNNING and (has_reconcile_function or attempt.reports_its_end):
-            self._late.running.add(attempt)  # The attempts in this set are still renewed.
+            self._late.running.add(attempt)
         if not attempt.expired:  # Otherwise `cancel_expired` has cancelled the handler already.
             self._cancel_without_lease(attempt)
 
@@ -80,7 +71,6 @@ class HandlerControl:
         self._host.cancel(attempt, "LEASE_LOST")
 
     def discard(self, attempt: Attempt, event: str) -> None:
-        """Forget an attempt, and log `event` about it."""
         self._slots.remove(attempt)
         self.log_attempt(event, attempt)
 

@@ -1,7 +1,7 @@
-"""Takes inquiries from the server and sends their answers, for `WorkerProtocol`.
+"""Takes inquiries from the server and sends their answers.
 
-An *inquiry* asks whether an UNKNOWN task took effect. The server announces that some are due, the worker fetches them
-one at a time with `inquire`, calls the reconcile function for each, and sends an `answer`.
+The server announces that some are due. The worker fetches them one at a time with `inquire`, calls the reconcile
+function for each, and sends an `answer`.
 """
 
 from collections import deque
@@ -64,10 +64,7 @@ class Inquiries:
         self._unsent.append(inquiry)
 
     def frames(self, *, may_take: bool) -> list[str]:
-        """Return the unsent answers, and an `inquire` if inquiries are due and the worker can take another.
-
-        `may_take` is false while the worker is paused or draining, or its server is shutting down.
-        """
+        """Return the unsent answers, and an `inquire` if inquiries are due and the worker can take another."""
         frames = []
         while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()
@@ -92,7 +89,6 @@ class Inquiries:
         self.taken.append(inquiry)
 
     def on_answered(self, inquiry: Inquiry, message: server_frames.Answered) -> None:
-        """Forget an answer that the server has acknowledged, and log its effect."""
         answer = self._answers.pop(inquiry)
         self._slow_at.pop(inquiry, None)
         task = {"handler": inquiry.task["handler"], "task_id": inquiry.task["task_id"]}

@@ -1,11 +1,7 @@
-"""Handles the server's replies to `start`, `release`, `renew`, `step` and `finish`, for `WorkerProtocol`.
+"""Handles the server's replies to `start`, `release`, `renew`, `step` and `finish`.
 
-Each of these requests is a batch, with one item for each *subject*: an attempt, or the report of a step. The reply has
-one item for each subject, in the same order. `receive` pairs them, and passes each pair to the `_on_…` method for the
-kind of reply. Those methods all take the same arguments, among them `sent_at`, the time when the request was sent.
-
-An item's status ALREADY means that it was resent, and had been committed before. The status LOST means that the server
-has ended the lease.
+An item's status ALREADY means that it was resent, and had been committed before. LOST means that the server has ended
+the lease.
 """
 
 from collections.abc import Callable
@@ -63,7 +59,6 @@ class ItemReplies:
             handle(self, subject, item, request.sent_at, now)
 
     def _on_started(self, attempt: Attempt, item: frames.StartResult, sent_at: float, now: float) -> None:
-        """Run the handler, or drop the attempt if the server has refused its start."""
         self._slots.start_acknowledged()
         if isinstance(item, frames.StartedItem):
             attempt.steps = [members_of(step, self._numbers) for step in item.steps] if item.steps else ()
@@ -78,7 +73,6 @@ class ItemReplies:
             self._slots.remove(attempt)
 
     def _on_renewed(self, attempt: Attempt, item: frames.RenewResult, sent_at: float, now: float) -> None:
-        """Extend the lease by the worker's clock, or give up the attempt if the server says that it is lost."""
         # This renewal may have carried the last progress, for which the attempt's `finish` was waiting.
         finish_after_progress(attempt, self._outgoing)
         if isinstance(item, frames.RenewedItem):
@@ -90,8 +84,7 @@ class ItemReplies:
             return
         if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
             return
-        # The lease is lost. Stopping a Celery task that is not safe to repeat would leave its work half done, so the
-        # server may answer `may_continue`. Otherwise `must_stop` tells the runtime to stop even such a task.
+        # The lease is lost. The server may still let a Celery task that is not safe to repeat finish its work.
         attempt.must_stop |= not item.may_continue
         if attempt.phase is Phase.RUNNING and attempt.attempt_id in self._slots:
             self._control.lose_lease(attempt)
@@ -118,11 +111,7 @@ class ItemReplies:
             attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: frames.FinishResult, sent_at: float, now: float) -> None:
-        """Forget an attempt whose result was committed or came too late, and start the successor in its slot.
-
-        The *successor* is the attempt that takes over the slot. The `finish` has asked the server to start it, and the
-        item's member `next` is the reply to that start.
-        """
+        """Forget an attempt whose result was committed or came too late. `item.next` answers its successor's start."""
         if attempt in self._late.finishes:  # It had lost its lease before its handler ended.
             self._on_late_finished(attempt, item)
             return
@@ -134,7 +123,6 @@ class ItemReplies:
             event = result_event(attempt, item.state, now)
             self._host.log_event(event.name, **event.fields)
             if self._offers.reserve is not None:
-                # The size of the reserve follows the rate of finishes.
                 self._offers.reserve.task_finished(now, reply_seconds=now - sent_at)
         elif isinstance(item, frames.LostItem):
             self._control.discard(attempt, "result_discarded")
@@ -163,7 +151,7 @@ class ItemReplies:
         """
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
         if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
-            self._control.discard(attempt, "left_to_its_lease")  # Report nothing more, and let the lease expire.
+            self._control.discard(attempt, "left_to_its_lease")
             return
         code, reason = item.code, item.message
         self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
@@ -178,7 +166,6 @@ def _reports_loss(attempt: Attempt) -> bool:
     return attempt.report is not None and attempt.report.outcome == "LOST"
 
 
-# For each reply that has items, the method that handles one item.
 _ITEM_HANDLERS: dict[type, Callable[[ItemReplies, Any, Any, float, float], None]] = {
     frames.Started: ItemReplies._on_started,
     frames.Renewed: ItemReplies._on_renewed,

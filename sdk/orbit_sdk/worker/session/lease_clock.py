@@ -49,11 +49,9 @@ class LeaseClock:
 
     def time_limit(self, attempt: Attempt) -> float:
         """Return when the attempt times out or its task expires. The server ends its lease soon afterwards."""
-        # `hard_deadline` is the attempt's timeout plus the grace period, or infinite without a timeout.
         return min(attempt.expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
 
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:
-        """Return the end of a lease that was requested at `sent_at`."""
         return min(sent_at + self.lease_seconds, attempt.hard_deadline)
 
     def end_if_offered(self, attempt: Attempt, lease_until: str) -> float:

@@ -1,10 +1,4 @@
-"""Encodes and decodes the messages of a worker's connection, and tracks the requests that wait for a reply.
-
-`protocol.py` decides when each message is sent. A connection begins with `hello`, which `Profile` builds. Every later
-message is a request: `Requests` numbers it, returns its JSON text (the *frame*), and keeps it until the reply arrives.
-
-Most requests are batches, with one *item* for each attempt or step. The `…_item` functions at the end build them.
-"""
+"""Encodes and decodes the messages of a worker's connection, and tracks the requests that wait for a reply."""
 
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
@@ -89,8 +83,7 @@ class Profile:
 
     def _declared_handlers(self) -> tuple[worker_frames.DeclaredHandler, ...]:
         handlers = list(self.handlers)
-        # The built-in flow handler runs chains, groups and chords. It is left out if the worker's own handlers already
-        # fill the list.
+        # The built-in flow handler runs chains, groups and chords.
         flow_handler = (FLOW_HANDLER, FLOW_VERSION)
         if len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
             handlers.append(flow_handler)
@@ -129,7 +122,6 @@ class Requests:
         return self.has_room and self.has_bytes_left_for(kind)
 
     def has_bytes_left_for(self, kind: str) -> bool:
-        """Whether the unanswered requests of this kind have fewer than WINDOW_BYTES."""
         return self._bytes_in_flight[kind] < WINDOW_BYTES
 
     @property
@@ -164,10 +156,9 @@ class Requests:
         subjects: Sequence[Any] = (),
         sent_at: float = 0.0,
     ) -> str:
-        """Register a request, and return its frame. `members` are those that follow its `seq`.
+        """Register a request and return its frame. `members` follow its `seq`.
 
-        `subjects` are the attempts or step reports that its items are about. They can be left out if the items of the
-        reply are ignored.
+        `subjects` can be left out if the items of the reply are ignored.
         """
         self._seq += 1
         encoded = worker_frames.encode(declaration(self._seq, *members))
@@ -229,7 +220,6 @@ def start_item(attempt: Attempt) -> worker_frames.HeldItem:
 
 
 def finish_item(attempt: Attempt) -> worker_frames.FinishItem:
-    """Return an item of `finish`. It also starts the attempt's successor, which takes over the slot, if it has one."""
     assert attempt.report is not None  # noqa: S101 (set before it is queued)
     item = attempt.report.item(attempt.attempt_id, attempt.fencing_token)
     if attempt.successor is not None:

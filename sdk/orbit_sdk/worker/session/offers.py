@@ -1,15 +1,8 @@
-"""Assigns each offer to a slot, or releases it to the server, for `WorkerProtocol`.
+"""Assigns each offer to a slot, or releases it to the server.
 
-Offers wait in `slots` until a slot, the room for one running handler, is free. `fill_slots` then starts the next offer
-in one of three ways:
-
-- If the server started it with the offer, it already has a lease, and runs at once. Until then, it was in the phase
-  STARTED_AHEAD.
-- Otherwise the server has only reserved the task, and the worker must ask to start it. If the `finish` message that
-  frees the slot is still unsent, the start is added to that message. The server then commits both together.
-- If there is no such `finish`, the worker sends a `start` message.
-
-The other methods *release* offers: they return them to the server, so that another worker can run them.
+An offer that the server has started already has a lease, and runs as soon as a slot is free. The worker must ask to
+start any other. It does so in the `finish` that frees the slot, if that is still unsent, so that the server commits
+both together. Otherwise it sends a `start`.
 """
 
 import math
@@ -59,13 +52,12 @@ class Offers:
             predecessor = next(predecessors, None)
             if predecessor is not None:
                 slots.hand_over(predecessor, self._begin_start(now))
-            elif slots.has_settled_slot:  # A settled slot is free by the server's count too.
+            elif slots.has_settled_slot:
                 self._outgoing.starts.append(self._begin_start(now))
             else:
                 return  # The server still counts each free slot as occupied, until it has committed a `finish`.
 
     def _begin_start(self, now: float) -> Attempt:
-        """Take the next offer, occupy a slot with it, and begin to time the lease that its start requests."""
         attempt = self._slots.take_offer()
         self._slots.start_requested(attempt)
         self._leases.begin(attempt, now)
@@ -93,8 +85,7 @@ class Offers:
     def hold_queue_of(self, attempt: Attempt) -> None:
         """Release the offers from the attempt's queue, because the attempt has snoozed with a `hold`.
 
-        A hold pauses the queue, so the offers that this worker already has must not start either. A hold may be for a
-        single fairness key. All offers from the queue are released even then, because offers do not name their key.
+        They are all released even if the hold is for one fairness key, because offers do not name their key.
         """
         self._holding.append(attempt)
         self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
@@ -116,11 +107,7 @@ class Offers:
         self.release([attempt for attempt in self._slots if attempt.phase is Phase.STARTED_AHEAD])
 
     def drop_all(self) -> None:
-        """Give up all offers, because the worker drains or pauses.
-
-        Reserved offers are simply forgotten. The `drain` or `resize` message that follows makes the server release
-        them.
-        """
+        """Give up all offers. The `drain` or `resize` that follows makes the server release the unstarted ones."""
         self.release_started()
         for attempt in self._slots.offers():
             self._slots.remove(attempt)

@@ -1,8 +1,6 @@
-"""Queues what a worker has to send, and packs it into JSON messages, each of which is one WebSocket frame.
+"""Queues what a worker has to send, and packs it into frames.
 
-`WorkerProtocol.frames` calls the `…_frames` methods, and sends what they return. The number and the size of the
-unanswered requests are limited, so each method returns the messages that `Requests` has room for, and leaves the rest
-queued for a later call.
+Each `…_frames` method returns what `Requests` has room for, and leaves the rest queued for a later call.
 """
 
 from collections import deque
@@ -32,14 +30,13 @@ class Outgoing:
         self.releases: deque[Attempt] = deque()
         self.progress: deque[Attempt] = deque()  # `renewals.py` sends these attempts' progress in a `renew` message.
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
-        self.is_drain_due = False  # Whether the message `drain` must be sent.
+        self.is_drain_due = False
         self._next_log_round_at = 0.0
         self._ids_left_in_log_round: deque[str] = deque()
 
     def start_frames(self) -> list[str]:
         frames = []
         while self.starts and self._requests.has_room:
-            # `batch` removes as many items from the queue as fit into one message, and returns that message.
             frames.append(self._requests.batch(Start, self.starts, start_item))
         return frames
 
@@ -50,10 +47,7 @@ class Outgoing:
         return frames
 
     def finish_frames(self, now: float) -> list[str]:
-        """Return `finish` messages, which report the outcomes of attempts in the order in which they were queued.
-
-        An item can also start the attempt that the worker runs next, which saves a `start` message.
-        """
+        """Return `finish` messages, in the order in which the outcomes were queued."""
         # Log lines go before their attempt's `finish`. If A, B and C are queued and B has lines left, only A is sent.
         sendable = deque(takewhile(self._has_no_unsent_logs, self.finishes))
         sendable_count = len(sendable)
@@ -73,8 +67,7 @@ class Outgoing:
     def next_finishes(self) -> Iterator[Attempt]:
         """Yield the finished attempts that will be reported soon, so that their `finish` can start another attempt.
 
-        At most about WINDOW_BYTES of results are sent before the server replies. A `finish` that is queued behind more
-        than that is left out, because the start that it carried would have to wait for those replies.
+        A `finish` behind more than WINDOW_BYTES of results is left out, because its start would wait for their replies.
         """
         if not self._requests.has_room_for("finish"):
             return
@@ -119,8 +112,7 @@ class Outgoing:
     def _begin_log_round_if_due(self, now: float) -> None:
         """Begin a round, in which each attempt with unsent lines sends them once, unless the last one is unfinished.
 
-        On a slow connection, a round can take many calls of `log_frames`. An attempt that logs again meanwhile waits
-        for the next round, so it cannot crowd out the others.
+        An attempt that logs again meanwhile waits for the next round, so on a slow connection it crowds out no other.
         """
         if now >= self._next_log_round_at and not self._ids_left_in_log_round:
             self._next_log_round_at = now + _LOG_ROUND_SECONDS

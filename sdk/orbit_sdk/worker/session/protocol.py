@@ -5,23 +5,15 @@ The worker passes in connection events (`connected`, `receive`, `disconnected`) 
 
 A task normally takes this path:
 
-1. The server offers it (`_on_offer`), and it waits for a *slot*, the room for one running handler.
+1. The server offers it (`_on_offer`), and it waits for a slot.
 2. `frames` sends `start`, and the handler runs once the server has replied. A worker with a slot for every offer can
    skip this: it lets the server start retryable tasks with the offer.
 3. While the handler runs, `frames` renews the attempt's lease.
-4. `report` queues the outcome, and `frames` sends it in a `finish`. That message can also start the *successor*, the
-   attempt that takes over the slot.
+4. `report` queues the outcome, and `frames` sends it in a `finish`.
 
-A lease does not depend on a connection. After a reconnect, the worker renews its leases on the new connection, and
-resends each unanswered `start` and `finish`. Both are idempotent.
-
-A handler is cancelled if its lease ends first, which the worker can notice in two ways:
-
-- The attempt is `expired`: the lease has ended by the worker's clock. That clock counts from when `start` or `renew`
-  was sent, so the handler is cancelled before another worker can get the task. A result is still sent, and the server
-  accepts or rejects it.
-- The attempt is `lost`: the server has replied that the lease is gone. If the handler has a result after all, that is
-  sent as a *late* result (`report_late`).
+A lease does not depend on a connection. After a reconnect, the worker renews its leases, and resends each unanswered
+`start` and `finish`. Both are idempotent. The worker times a lease from when it sent the request, so a handler is
+cancelled before another worker can get the task.
 """
 
 import enum
@@ -80,16 +72,14 @@ class WorkerProtocol:
         # Attempt IDs grow, so after a reconnect, this shows which of the server's offers never arrived.
         self._greatest_offered_id = ""
 
-        self.connection = Connection()  # The timers, and what was agreed with the current server.
-        self.slots = Slots(profile.concurrency, profile.max_starts)  # The attempts, and the slots that they occupy.
+        self.connection = Connection()
+        self.slots = Slots(profile.concurrency, profile.max_starts)
         self.leases = LeaseClock()
-        self._requests = Requests()  # What waits for a reply.
-        self._outgoing = Outgoing(self._requests)  # What waits to be sent.
-        # What remains to be sent about attempts that have lost their lease.
+        self._requests = Requests()
+        self._outgoing = Outgoing(self._requests)
         self._late = LateWork(are_results_accepted=profile.late_results)
         self.inquiries = Inquiries(self._requests, host.log_event)
 
-        # Each of these does one job on the state above.
         self._control = HandlerControl(host, self.slots, self._late, lambda: self.profile)
         self.offers = Offers(self.slots, self._outgoing, self.leases, self._control.run)
         self._renewals = Renewals(self.slots, self.leases, self._late, self._outgoing, self._requests)
@@ -99,7 +89,6 @@ class WorkerProtocol:
 
     @property
     def draining(self) -> bool:
-        """Whether `drain` has been called."""
         return self.state is not State.ACTIVE
 
     @property
@@ -115,8 +104,7 @@ class WorkerProtocol:
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
-        # Only late results, and the renewals of handlers without a lease, can remain to be sent. If late results are
-        # turned off and no such handler runs, the worker need not wait until it is idle.
+        # Only late results, and the renewals of handlers without a lease, can remain to be sent.
         has_use_for_connection = self._late.are_results_accepted or bool(self._late.running)
         return self.idle or not has_use_for_connection
 
@@ -171,7 +159,6 @@ class WorkerProtocol:
         return [self._requests.frame(worker_frames.Heartbeat, sent_at=now)]
 
     def _resize_frames(self) -> list[str]:
-        """Return a `resize` if the capacity or the reserve differs from what the server was last told."""
         connection = self.connection
         reserve = 0 if self._wants_no_offers else self.offers.reserve_size
         capacity = self._capacity() + reserve
@@ -186,11 +173,7 @@ class WorkerProtocol:
         return self.paused or self.connection.follows_drain
 
     def _capacity(self) -> int:
-        """Return the capacity to announce, without the reserve.
-
-        A handler that has lost its lease still occupies a slot, but the server no longer counts it. So the worker
-        subtracts such handlers itself.
-        """
+        """Return the capacity without the reserve, less the handlers without a lease, which the server cannot count."""
         if self._wants_no_offers:
             return 0
         return max(0, self.profile.capacity - self.slots.running_without_lease)
@@ -234,14 +217,12 @@ class WorkerProtocol:
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
         """Run an attempt that the server started with its offer, queue it for a slot, or release it.
 
-        The attempt already has a lease, so it takes a free slot even during a drain or a pause. `may_wait` is false at
-        those times, and an attempt that finds no free slot is then released.
+        It already has a lease, so it takes a free slot even during a drain or a pause, when `may_wait` is false.
         """
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
         # A task of this worker may have just asked for a hold on the queue, which the server did not know yet.
         is_held = self.offers.is_held(attempt)
-        # Without a reserve, the server starts an offer only if the worker has announced a slot for it, so the offer
-        # need not wait. With a reserve, it runs at once only if a slot is free and no other offer waits for that slot.
+        # Without a reserve, the server starts an offer only if the worker has announced a slot for it.
         runs_at_once = is_first_in_queue or self.offers.reserve is None
         if runs_at_once and not is_held:
             self.slots.add(attempt)
@@ -253,7 +234,6 @@ class WorkerProtocol:
             self.offers.release([attempt])
 
     def _on_notification(self, message: server_frames.ServerMessage | str, now: float) -> None:
-        """Handle a message that is neither an offer nor a regular reply."""
         match message:
             case server_frames.Cancel():
                 self._on_cancel(message)
@@ -281,7 +261,6 @@ class WorkerProtocol:
             self._host.log_event("error", code=message.code, message=message.message)
 
     def _on_cancel(self, message: server_frames.Cancel) -> None:
-        """Cancel an attempt's handler, now or as soon as it starts. An attempt that waits for a slot is released."""
         attempt = self.slots.get(message.attempt_id)
         if attempt is None:
             return
@@ -294,7 +273,6 @@ class WorkerProtocol:
             attempt.pending_cancel_reason = message.reason  # It arrived before the reply to `start`.
 
     def _on_revoke(self, message: server_frames.Revoke) -> None:
-        """Drop an offer that the server has taken back."""
         attempt = self.slots.get(message.attempt_id)
         # If `start` was already sent, its reply says whether the start or the revocation committed first.
         if attempt is not None and attempt.phase is Phase.OFFERED:
@@ -302,7 +280,6 @@ class WorkerProtocol:
             self._host.log_event("revoked", attempt_id=attempt.attempt_id, reason=message.reason)
 
     def _on_node_drain(self) -> None:
-        """Release the waiting offers, because the server is shutting down. Running attempts continue."""
         # A server that starts to drain during the handshake sends `drain` again after `welcome`.
         if self.connection.is_established:
             self.connection.state = ConnectionState.NODE_DRAINING
@@ -310,7 +287,6 @@ class WorkerProtocol:
         self._host.log_event("node_drains", node=self.node_id, running=self.slots.running)
 
     def _on_welcome(self, message: server_frames.Welcome, now: float) -> None:
-        """Apply the server's settings, open the connection, and queue whatever the session must resend."""
         self.leases.synchronize(message.server_time, self.connection.hello_sent_at)
         self.session_id = message.session_id
         self.node_id = message.node_id
@@ -322,7 +298,6 @@ class WorkerProtocol:
         if self.profile.keeps_reserve and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
-        # The session's attempts, as the server sees them.
         server_attempts = {item.attempt_id: item for item in message.held}
         self._host.log_event(
             "connected",
@@ -341,7 +316,6 @@ class WorkerProtocol:
     # -- Receiving replies
 
     def _on_reply(self, message: server_frames.Reply, now: float) -> None:
-        """Match a reply with its request, and pass it to the part that sent the request."""
         request = self._requests.acknowledge(message, message.re)
         self.connection.consecutive_errors = 0
         if isinstance(message, server_frames.ItemsReply):
@@ -370,7 +344,6 @@ class WorkerProtocol:
         elif request.kind == "renew":
             for attempt in request.subjects:
                 attempt.renew_at = self.connection.retry_at
-                # If the attempt's `finish` was waiting for the progress in this renewal, it waits no longer.
                 finish_after_progress(attempt, self._outgoing)
         elif request.kind == "drain":
             self._outgoing.is_drain_due = True
@@ -409,7 +382,6 @@ class WorkerProtocol:
             self._queue_finish(attempt, report)
 
     def _queue_finish(self, attempt: Attempt, report: Report) -> None:
-        """Queue the `finish` of an attempt that has its lease. Any unsent progress is sent first."""
         self.slots.result_queued(attempt)
         attempt.report = report
         if report.hold is not None:
@@ -470,11 +442,9 @@ class WorkerProtocol:
             self._outgoing.steps.append(report)
 
     def _is_worth_sending(self, report: StepReport) -> bool:
-        """Whether a handler waits for the step report, or the server would accept it as a late result."""
         return report.is_pending or report in self._late.steps
 
     def write_log(self, attempt: Attempt, text: str) -> None:
-        """Queue a handler's log lines."""
         if not attempt.lost:
             attempt.log = attempt.log or LogBuffer()
             attempt.log.add(text)

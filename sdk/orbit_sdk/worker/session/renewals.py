@@ -1,9 +1,6 @@
-"""Decides when `WorkerProtocol` renews leases.
+"""Decides when leases are renewed.
 
 Progress has no message of its own. It is sent with a renewal, so an attempt with new progress is renewed early.
-
-Attempts in `late.running` have lost their lease, but their handlers still run. The server refuses their renewals, and
-only learns from them that the handlers have not ended.
 """
 
 from collections import deque
@@ -20,8 +17,6 @@ PROGRESS_SECONDS = 1.0  # How often the new progress of all attempts is sent.
 
 
 class Renewals:
-    """Builds the `renew` messages of one session."""
-
     def __init__(
         self, slots: Slots, leases: LeaseClock, late: LateWork, outgoing: Outgoing, requests: Requests
     ) -> None:
@@ -37,8 +32,7 @@ class Renewals:
         """Return the renewals that are due. A lease is renewed after a third of its length."""
         if now < self.next_scan_at:
             return []
-        # This is called for every batch of messages, and a scan visits every attempt. So there are only 15 scans per
-        # lease, which is five for each renewal.
+        # This is called for every batch of messages, and a scan visits every attempt, so scans are spaced out.
         self.next_scan_at = now + self._leases.lease_seconds / 15
         renewable = (*self._slots.leased, *self._late.running)
         due = deque(attempt for attempt in renewable if attempt.renew_at <= now)
@@ -66,8 +60,7 @@ class Renewals:
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
         """Return one `renew` for these attempts, and schedule their next renewals."""
         for attempt in attempts:
-            # A Celery task that is not safe to repeat (`is_awaited`) may run on after its lease is lost. Only the reply
-            # to a renewal can tell the worker that it must stop after all. So it is renewed again at the next scan.
+            # An awaited task may run on without a lease, and only the reply to a renewal can tell it to stop after all.
             is_polling = attempt.lost and attempt.is_awaited
             attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
         return self._requests.frame(Renew, list(map(renewal_item, attempts)), subjects=attempts, sent_at=now)

@@ -4,14 +4,9 @@ Without a reserve, a slot is idle from one task's finish until the offer of the 
 With a reserve, the next task is there already. But no other worker can run a task while it waits in the reserve, so the
 reserve should have only what this worker will start soon.
 
-`review` therefore measures how fast tasks have finished lately, and sizes the reserve to last for COVERED_SECONDS. For
-example, 200 finishes per second give a reserve of about 20 tasks, if the worker has enough slots. If the tasks in
-the reserve wait for too long nevertheless, `review` has them released to the server.
-
-A slow server confirms finishes and sends offers in batches that are further apart. So that this does not look like a
-slow task, the periods below are extended by the measured refill.
-
-This code does no I/O, and its callers (`Offers` and `WorkerProtocol`) pass in the time.
+The reserve is therefore sized to last for COVERED_SECONDS at the recent rate of finishes, and is released if its tasks
+wait for too long. The periods below are extended by the measured refill, so that a slow server does not look like a
+slow task.
 """
 
 import math
@@ -91,10 +86,6 @@ class Reserve:
         return must_release
 
     def _release_at(self, waiting_since: float) -> float:
-        """Return when the waiting tasks must be released, if the oldest was offered at `waiting_since`.
-
-        That is when no task has finished for too long (a stall), or when the oldest has waited for too long.
-        """
         stalled_since = max(waiting_since, self._finished_at[-1]) if self._finished_at else waiting_since
         stalled_at = stalled_since + STALL_SECONDS_MAX + self._refill_seconds
         overdue_at = waiting_since + WAIT_SECONDS_MAX + 2 * self._refill_seconds

@@ -1,15 +1,7 @@
-"""Resumes a session on a new connection, for `WorkerProtocol`.
+"""Resumes a session on a new connection.
 
 Any message may have been lost with the previous connection. So `welcome` lists the attempts that the server has for the
 session (its member `held`), and the worker compares that list with its own.
-
-The phase of an attempt says what may need resending:
-
-- OFFERED: it waits for a slot, and nothing was sent.
-- STARTING and RELEASING: its `start` or `release` is not acknowledged. To *release* is to return a task unrun.
-- RUNNING and REPORTING: it has a lease. In REPORTING, its `finish` is not acknowledged.
-
-`late` has the attempts and steps that have outlasted their leases.
 """
 
 from collections.abc import Mapping
@@ -33,16 +25,12 @@ class Resumption:
         self._is_draining = is_draining
 
     def resume(self, server_attempts: Mapping[str, HeldAttempt], greatest_offered_id: str, now: float) -> None:
-        """Compare the worker's attempts with the server's, and queue what must be resent.
-
-        `server_attempts` are the items of `held`, by attempt id. `greatest_offered_id` is that of the latest offer that
-        the worker has received.
-        """
+        """Compare the worker's attempts with the server's, and queue what must be resent."""
         outgoing = self._outgoing
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
             queue.clear()  # The code below queues the unsent items again, together with the unacknowledged ones.
         self._resend_late_work(now)
-        # A successor takes over the slot of a finished attempt. Its start is resent within that attempt's `finish`.
+        # A successor's start is resent within the `finish` of the attempt before it.
         successors = {attempt.successor for attempt in self._slots}
         for attempt in list(self._slots):
             if attempt.phase is Phase.OFFERED:
@@ -69,7 +57,6 @@ class Resumption:
             attempt.renew_at = now
 
     def _resend_reports(self, attempt: Attempt, now: float) -> None:
-        """Renew a started attempt at once, and resend its unacknowledged steps and its `finish`."""
         attempt.renew_at = now
         self._outgoing.steps.extend(attempt.step_reports)
         if attempt.phase is Phase.REPORTING:

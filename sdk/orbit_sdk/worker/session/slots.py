@@ -1,12 +1,4 @@
-"""Tracks a worker's attempts and the slots that they occupy, and chooses which offer starts next.
-
-`WorkerProtocol` and its parts keep this table up to date. A *slot* is the room for one running handler.
-
-An attempt's phase goes from OFFERED through STARTING (its `start` is sent) and RUNNING to REPORTING (its `finish` is
-queued or sent). An offer that the server has already started waits as STARTED_AHEAD instead.
-
-A `finish` can also ask to start a *successor*: the attempt that takes over the finished attempt's slot.
-"""
+"""Tracks a worker's attempts and the slots that they occupy, and chooses which offer starts next."""
 
 import heapq
 from collections.abc import Iterator
@@ -17,8 +9,6 @@ from orbit_sdk.worker.session.attempts import Attempt, Phase
 
 
 class _QueuedOffer(NamedTuple):
-    """A heap entry. Offers sort by highest priority first, then by arrival."""
-
     negated_priority: int
     arrival: int
     attempt: Attempt
@@ -31,8 +21,8 @@ class Slots:
     server acknowledges its result or its lease is lost.
 
     The server counts an attempt as running until it has committed the `finish`. Until then the slot is free but not
-    *settled*, and no separate `start` should use it. Suppose that a worker with one slot has finished A, and that the
-    start of B is committed before the finish of A. If the worker crashed then, both tasks could become UNKNOWN.
+    *settled*, and no separate `start` should use it. If that start were committed first and the worker then crashed,
+    two tasks could become UNKNOWN for one slot.
     """
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
@@ -73,10 +63,7 @@ class Slots:
 
     @property
     def leased(self) -> list[Attempt]:
-        """The attempts to renew.
-
-        STARTING ones are included. Their leases begin when the server commits the start, and its reply can be delayed.
-        """
+        """The attempts to renew. A STARTING one's lease begins at the server's commit, whose reply can be delayed."""
         return [attempt for attempt in self if attempt.phase in (Phase.STARTING, Phase.RUNNING, Phase.REPORTING)]
 
     # -- The table of attempts
@@ -146,7 +133,6 @@ class Slots:
         return finishing in self._unsettled and self.free >= len(self._unsettled)
 
     def hand_over(self, finishing: Attempt, successor: Attempt) -> None:
-        """Give a finishing attempt's slot to a successor, whose start is sent with that `finish`."""
         finishing.successor = successor
         self._unsettled.remove(finishing)
 

@@ -3,15 +3,11 @@
 Python cannot end a thread that blocks. So the worker works around such a thread, and has its process replaced when
 there are too many. `check` looks for three kinds of blockage:
 
-1. Observers that block after a handler has ended. The outcome is reported without waiting for them, and the attempt
-   then *lingers*. If it lingers for so long that it is not expected to end, it *hangs*.
-2. A coroutine handler that blocks the event loop which all coroutine handlers share. The worker stops asking for such
-   tasks, and returns those that have not begun.
-3. A cancelled handler that does not stop. It is *stuck* if it still runs `stuck.GRACE_SECONDS` after its attempt has
-   ended, and its slot is then given to another task. If other tasks may be waiting for its end, the process is
-   replaced once it is hopeless.
-
-The connection has an event loop of its own. If that one was blocked, `report_stall` can only log it afterwards.
+1. An attempt lingers. If it does for so long that it is not expected to end, it *hangs*.
+2. A coroutine handler blocks the event loop that all of them share. The worker stops asking for such tasks, and returns
+   those that have not begun.
+3. A handler is stuck. Its slot is given to another task. If other tasks may be waiting for its end, the process is
+   replaced once the handler has far outlasted its time limit.
 """
 
 import math
@@ -43,13 +39,12 @@ class BlockageMonitor:
         self._protocol = protocol
         self._attempts = attempts
         self._runners = runners
-        self._intake = intake  # It limits what the worker asks the server for to what it can run.
+        self._intake = intake
         self._shutdown = shutdown
         self._log_event = log_event
         self._awake_at = elapsed()  # the monotonic time of the last call of `report_stall`
 
     def check(self, now: float) -> None:
-        """Run the checks that apply at the moment. The worker calls this regularly."""
         self._check_observers(now)
         if self._attempts or self._intake.is_loop_blocked:  # An idle worker must still notice the loop's recovery.
             self._check_coroutine_loop(now)
@@ -67,7 +62,6 @@ class BlockageMonitor:
                 self._log_event("stalled", seconds=round(seconds, 1), handlers=handlers)
 
     def _check_observers(self, now: float) -> None:
-        """Report the outcomes whose observers take too long, and have the process replaced if too many hang."""
         self._attempts.report_known_outcomes(now, drain_ends_at=self._shutdown.drain_ends_at or math.inf)
         self._intake.update_pause()  # The worker takes no tasks while too many attempts linger.
         hanging_count = self._attempts.lingering.hanging(now)
@@ -89,7 +83,7 @@ class BlockageMonitor:
         """Reuse the slots of handlers that do not stop, and drain when only a restart can help."""
         stuck_handlers = self._attempts.stuck
         for attempt in stuck_handlers.newly_stuck(now):
-            self._attempts.abandon(attempt)  # Its slot is reused, although the handler still runs.
+            self._attempts.abandon(attempt)
             self._log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(stuck_handlers))
             if self._attempts.run_in(attempt) is RunIn.COROUTINE and self._intake.is_loop_blocked:
                 # The worker cannot just create a new loop, because the program's async HTTP or database clients and

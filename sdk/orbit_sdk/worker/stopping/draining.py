@@ -1,13 +1,7 @@
 """Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
 
-A draining worker takes no new tasks, and waits for the running ones. Normally the server then confirms the drain, and
-the run ends. If the drain timeout comes first, `_end_drain` kills the busy child processes and closes the connection
-with `link.exit()`, which also ends the run.
-
-A worker also drains when its process must be replaced, because it has reached a limit or its handlers block. Under a
-supervisor, that drain usually has no time limit, because a new process takes over meanwhile. This is *recycling*.
-
-Times are values of `elapsed()`.
+Normally the server confirms the drain, and the run ends. If the drain timeout comes first, `_end_drain` kills the busy
+child processes and closes the connection.
 """
 
 import asyncio
@@ -30,11 +24,7 @@ OBSERVER_POLL_SECONDS = 0.2
 
 
 class Shutdown:
-    """Carries out the drain of one run. It belongs to the event loop in which it is created.
-
-    Several reasons to stop can arrive, and `stopping` records them. Its `stop`, `drain` and `restart` return True only
-    for the first reason that has a timeout, so the drain timeout begins once.
-    """
+    """Carries out the drain of one run. It belongs to the event loop in which it is created."""
 
     def __init__(
         self,
@@ -82,12 +72,8 @@ class Shutdown:
         self._limit_drain(seconds)
 
     async def wait_for_observers(self) -> None:
-        """Wait for the observers that still run after their outcomes were reported, before the run ends.
-
-        This gives up when the drain times out, or when all remaining observers hang: they have run for so long that
-        they are not expected to end.
-        """
-        lingering = self._attempts.lingering  # The attempts whose observers still run.
+        """Wait for the observers of lingering attempts, until the drain times out or all that remain hang."""
+        lingering = self._attempts.lingering
         while len(lingering) > lingering.hanging(elapsed()):
             has_drain_ended = elapsed() >= (self.drain_ends_at or math.inf)
             if has_drain_ended or StopReason.CRASHED in self._stopping.reasons:
@@ -100,7 +86,7 @@ class Shutdown:
 
     def _begin_drain(self) -> None:
         seconds = self._drain_timeout
-        unlimited = {"unlimited": True} if seconds == math.inf else {}  # The log has this field only if it is true.
+        unlimited = {"unlimited": True} if seconds == math.inf else {}
         self._log_event("draining", running=self._protocol.slots.running, drain_timeout=f"{seconds:g}", **unlimited)
         self._protocol.drain()
         self._limit_drain(seconds)
@@ -125,7 +111,6 @@ class Shutdown:
         self._exit_once_reported(elapsed() + INTERRUPT_SECONDS)
 
     def _exit_once_reported(self, latest: float) -> None:
-        """Exit once the protocol has finished with the interrupted attempts, but no later than `latest`."""
         if elapsed() >= latest or self._interrupted.isdisjoint(self._protocol.slots):
             self._link.exit()
         else:
@@ -154,10 +139,7 @@ class Shutdown:
             self._begin_drain()
 
     def follow_supervisor(self, now: float) -> None:
-        """Under a supervisor, obey its request to stop, check the limits, and ask for a replacement when one is due.
-
-        The worker's event loop calls this regularly.
-        """
+        """Obey a supervisor's request to stop, check the limits, and ask for a replacement when one is due."""
         if self._recycling is None:
             return
         # The flag stays set. Without the second test, the next call would count as a second `stop`, and exit at once.

@@ -1,8 +1,7 @@
 """A program that waits for its worker's process to end, then reports the attempts that ended with it.
 
-`exit_reports.py` starts it when a stopping worker still has running attempts, and writes one line of JSON to its
-standard input, with the messages to send. The worker keeps that pipe open, so the end of the input shows that the
-worker's process has ended.
+It reads one line of JSON from its standard input, with the messages to send. The worker keeps that pipe open, so the
+end of the input shows that the worker's process has ended.
 """
 
 import asyncio
@@ -18,8 +17,7 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.connecting.handshake import open_websocket
 from orbit_sdk.worker.running.system.reaper import kill_orphans
 
-# A worker's command ends by replacing itself with the program `exit_waiter`, which waits for the reports. This time is
-# short, because a service manager soon kills a command that is slow to stop.
+# This is short, because a service manager soon kills a command that is slow to stop.
 REPORT_SECONDS = 5.0
 RETRY_SECONDS = 0.5
 CLOSE_SECONDS = 0.5
@@ -30,8 +28,7 @@ def main() -> None:
     has_exited, _, _ = select.select([sys.stdin], [], [], instructions["lease_seconds"])
     if not has_exited:  # The worker has stopped but its process has not ended, and by now the leases have expired.
         return
-    # Kill the subprocesses that tasks have left. A separate cleanup process does this too, but it may be slower than
-    # this one, and the subprocesses must be gone before the reports let a retry begin.
+    # The reaper does this too, but it may be slower, and the subprocesses must be gone before a retry begins.
     if instructions["orphans"] is not None:
         kill_orphans(*instructions["orphans"])  # the worker's process ID, its POSIX session and its subprocesses' mark
     failure = asyncio.run(_report(Credentials(**instructions["credentials"]), instructions["messages"]))

@@ -3,11 +3,9 @@
 Nothing but the end of the process can stop a handler's thread. If an attempt were reported earlier, its retry could run
 alongside the handler.
 
-The worker starts the program `exit_reporter` (the *reporter*), which waits for the worker's process to end and then
-sends the reports. But when a command exits, a container or a service manager kills its other processes, including the
-reporter. So the worker's command does not exit. It uses `exec` to replace itself with the program `exit_waiter` (the
-*waiter*). This ends every thread as an exit would, but the process ID and any server that the command has started stay
-alive until the reports are sent.
+The worker starts the reporter, which sends the reports once the worker's process has ended. But when a command exits, a
+container or a service manager kills its other processes. So the command uses `exec` to become the waiter instead. That
+ends every thread, but the process ID and the command's own server stay alive until the reports are sent.
 """
 
 import json
@@ -76,8 +74,7 @@ class ProcessExit:
     def as_command(self, status_of_return: Callable[[], int] = lambda: 0) -> Iterator[None]:
         """Run a command's main block, and make the exit that follows it wait for the reports.
 
-        The waiter will exit in the command's place, so it needs the command's exit status. If the block raises nothing,
-        `status_of_return` gives that status.
+        The waiter exits in the command's place. If the block raises nothing, `status_of_return` gives its status.
         """
         self._is_command = True
         status = 1
@@ -149,7 +146,6 @@ class ProcessExit:
 
 
 def _start_reporter(instructions: str) -> subprocess.Popen[bytes]:
-    """Start a reporter, and write its instructions to its standard input, which stays open until this process ends."""
     read_end, write_end = os.pipe()  # Only the end of this process closes `write_end`, which the reporter waits for.
     try:
         with stop_signals_blocked():  # A service manager sends SIGTERM to every process, and the reporter must live.

@@ -3,10 +3,8 @@
 The *command* is the program that ran a worker, such as `manage.py orbit`. This program finally exits with the command's
 status, or starts the command again. It imports only the standard library.
 
-A *reporter* is a process that tells Orbit about the attempts that a drain left unfinished. `exit_reports.py` starts the
-reporters, and then replaces the command with this program. The instructions have the `reporters`' PIDs, the exit
-`status`, the `command` to start again (or an empty list), and `node`: the PID of the command's own server and the
-descriptor of a socket to it, or None.
+The instructions have the `reporters`' PIDs, the exit `status`, the `command` to start again (or an empty list), and
+`node`: the PID of the command's own server and the descriptor of a socket to it, or None.
 """
 
 import json

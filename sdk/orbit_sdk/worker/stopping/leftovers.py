@@ -1,7 +1,4 @@
-"""Keeps the threads, pools and processes that tasks have left running from delaying a worker's exit.
-
-These are called *leftovers*. Python would wait for them at its exit, without a time limit.
-"""
+"""Keeps leftovers from delaying a worker's exit. Python would wait for them without a time limit."""
 
 import atexit
 import multiprocessing
@@ -20,7 +17,7 @@ JOIN_SECONDS_MIN = 1.0  # Idle pools need a moment to end.
 
 
 def abandon_leftovers(*, at: float, status: int) -> None:
-    """When the interpreter exits, let it wait for leftovers only until `at`, by the clock `elapsed()`.
+    """When the interpreter exits, let it wait for leftovers only until `at`.
 
     Child processes are then killed. If threads still remain, the exit handlers run and the process ends with `status`.
     """

@@ -1,8 +1,7 @@
 """Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock.
 
-`Shutdown` adds each reason, and *drains* the worker: it takes no new tasks, and waits for the running ones. The reasons
-decide whether the drain has a time limit, whether a task with steps may begin its next step, and when the supervisor is
-asked for a replacement. To *recycle* a process is to drain it only so that its supervisor replaces it.
+The reasons decide whether the drain has a time limit, whether tasks hand back, and when the supervisor is asked for a
+replacement.
 """
 
 import enum
@@ -55,7 +54,6 @@ class Stopping:
         return self._drain_for(StopReason.RESTART_NEEDED, now)
 
     def recycle(self, now: float) -> None:
-        """Note that the process drains in order to be replaced, and set the time at which it asks for that."""
         self.reasons |= {StopReason.RECYCLING}
         self._handover_at = now + HANDOVER_SECONDS
 
@@ -64,11 +62,7 @@ class Stopping:
         self.error = error
 
     def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool:
-        """Whether a task should end its attempt now, and leave its next step to another worker.
-
-        A task with steps asks this before each step, so that the drain timeout does not interrupt it in the middle of
-        one.
-        """
+        """Whether a task should hand back now, so that the drain timeout does not interrupt it in a step."""
         if not self.has_deadline:
             return False
         # Handing a task back releases its resource key, so such a task first gets a chance to finish.

@@ -31,13 +31,13 @@ class Recycling:
         if self.max_memory_mib is None or not started:
             return None
         children = list(child_pids())
-        used_mib = resident_kib(children) // 1024  # The sum for this process and its children.
+        used_mib = resident_kib(children) // 1024
         if children and used_mib >= self.max_memory_mib:
             # That sum counts a shared page once for each process. The exact measurement is slow, so it is made rarely.
             if time.monotonic() < self._measure_at:
                 return None
             self._measure_at = time.monotonic() + MEASURE_SECONDS
-            used_mib = proportional_kib(children) // 1024  # This divides each shared page among its processes.
+            used_mib = proportional_kib(children) // 1024
         if used_mib >= self.max_memory_mib:
             return f"it uses {used_mib} MiB, and --max-memory is {self.max_memory_mib}"
         return None

@@ -105,10 +105,7 @@ class Burst:
         return not is_overdue
 
     def _ask(self) -> str:
-        """Ask Orbit what is due for this worker, and return its answer, such as TASKS, MAINTENANCE or NOTHING.
-
-        MAINTENANCE means that a task or a schedule is due, but the server has not queued it yet.
-        """
+        """Ask Orbit what is due for this worker. MAINTENANCE means a due task or schedule that is not queued yet."""
         handlers = [(handler.name, handler.version) for handler in self.worker.handlers]
         handlers.append((FLOW_HANDLER, FLOW_VERSION))  # Every worker has this built-in handler for chains and groups.
         request = {

@@ -1,9 +1,7 @@
 """The supervisor's side of the link to one worker process.
 
-The link has two socket pairs. The first is a stream, on which the child sends `Notice` bytes. The supervisor shuts
-down its end to make the child drain. If the supervisor is killed, the system closes that end, and the child drains too.
-
-On the second pair, the child sends each `Beat` as a datagram: a periodic sign that its event loop runs.
+The supervisor shuts down its end of the link to make the child drain. If the supervisor is killed, the system closes
+that end, and the child drains too.
 """
 
 import enum
@@ -100,10 +98,7 @@ class Child:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether it hangs during its startup, or is silent although all of its tasks have timed out.
-
-        The last beat's `timeout_seconds` is the time that its running attempts had left until the last one timed out.
-        """
+        """Whether it hangs during its startup, or is silent although all of its tasks have timed out."""
         if Notice.CONFIGURED not in self.notices:
             return self.silent_seconds > STARTUP_SECONDS
         return self._beat is not None and self.is_silent and self.silent_seconds > self._beat.timeout_seconds

@@ -24,10 +24,7 @@ PORT_MAX = 65_535
 class Health:
     """Collects the reports of a command's *parts*, which are its worker and its outbox relay.
 
-    A part counts as broken unless it keeps reporting.
-
-    The worker reports with *beats*, which its event loop sends periodically. The relay reports after each *round* of
-    sending the outbox.
+    The worker reports with beats, and the relay after each round of sending. A part that stops reporting is broken.
     """
 
     def __init__(self) -> None:
@@ -74,7 +71,6 @@ class Health:
         return ["the worker does not respond"] if is_silent else []
 
     def readiness_problems(self) -> list[str]:
-        """Return the reasons why the command cannot do its work at the moment."""
         if not self._is_running:
             return ["the command is starting or stopping"]
         problems = self.liveness_problems()

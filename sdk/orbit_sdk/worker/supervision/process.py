@@ -1,12 +1,4 @@
-"""Runs a command's worker in this process, either as a supervisor's child or on its own.
-
-A child uses `SupervisedProcess`, and has two sockets to its supervisor. On the *link* it sends notices, such as that it
-needs a replacement, and when the link closes, it drains. On the *pulse* it sends *beats*, which show that its event
-loop runs.
-
-Without a supervisor, the command calls `run_unsupervised`. If handlers stay blocked, the worker drains and raises
-WorkerStuck, because only a new process can help. `restarting_when_stuck` then starts the command again.
-"""
+"""Runs a command's worker in this process, either as a supervisor's child or on its own."""
 
 import os
 import signal
@@ -83,8 +75,7 @@ class SupervisedProcess:
         finally:
             # Python removes signal handlers as it exits. A signal would then kill the process, and look like a crash.
             handle_stop_signals(signal.SIG_IGN)
-            # A thread that a task left behind must not delay the replacement. The first call below stops waiting for
-            # such threads and processes, and the second ends this process if its exit hangs nevertheless.
+            # A thread that a task left behind must not delay the replacement.
             status = 0 if unfinished == 0 else 1
             abandon_leftovers(at=elapsed() + LEFTOVER_SECONDS, status=status)
             limit_exit_time(status=status, after=LEFTOVER_SECONDS)
@@ -106,7 +97,6 @@ class SupervisedProcess:
             time.sleep(SIGNAL_AGAIN_SECONDS)
 
     def _send(self, notice: Notice) -> None:
-        """Send a notice to the supervisor, at most once."""
         if notice in self._sent:
             return
         self._sent.add(notice)
@@ -119,7 +109,6 @@ class SupervisedProcess:
 
 
 def _inherited_socket(variable: str) -> socket.socket:
-    """Return the socket whose descriptor the supervisor put into this environment variable."""
     descriptor = os.environ.pop(variable)  # Programs that tasks start must not inherit it.
     inherited = socket.socket(fileno=int(descriptor))
     inherited.set_inheritable(False)
@@ -131,9 +120,8 @@ def _inherited_socket(variable: str) -> socket.socket:
 def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] = lambda: False) -> int:
     """Run the worker until a signal stops it, and return the number of attempts left unfinished.
 
-    Unlike `worker.run`, this keeps threads that tasks have left running from delaying the exit. If it has to cut the
-    exit short, it must choose the exit status itself. `is_done` helps with that: it returns whether the worker has
-    stopped because the work of `--burst` is done.
+    Unlike `worker.run`, this keeps threads that tasks have left running from delaying the exit. It may then have to
+    choose the exit status itself, so `is_done` tells it whether the work of `--burst` is done.
     """
     unfinished: int | None = None
     with stop_signals(worker.stop) as signals:  # `signals` lists the stop signals received so far.
@@ -148,7 +136,6 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
                 # A stop without a signal, before the command is done, means a failure, such as of a background job.
                 was_meant_to_stop = bool(signals) or is_done()
                 status = 0 if was_meant_to_stop and unfinished == 0 else 1
-                # The exit waits for the threads and processes that tasks have left only until the drain times out.
                 abandon_leftovers(at=worker._drain_ends_at, status=status)
     if unfinished or worker._left_stuck_handlers:
         # A handler that still runs may use an executor's thread, for which Python would wait forever at its exit.

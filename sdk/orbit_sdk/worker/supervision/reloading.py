@@ -22,9 +22,8 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
     The child is restarted when a file below `folder` changes, or when a signal has killed it. If it exits by itself,
     the cause is probably an error in the code, so the reloader waits for the next change.
 
-    `is_service` says that a process manager may be running this command, in which case nobody will edit the code. So
-    if the child exits by itself, this returns, and the manager can restart the command. Once a file has changed,
-    somebody is evidently editing, and `is_service` no longer applies.
+    With `is_service`, a process manager may be running this command. If the child exits by itself, this then returns,
+    so that the manager can restart it. That no longer applies once a file has changed, because somebody is editing.
     """
     exit_code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
@@ -69,8 +68,7 @@ def _wait(
 ) -> int:
     """Wait until the child must be restarted or the reloader must stop, and return the child's exit code.
 
-    A changed file or a request to stop makes the child drain, and a second request makes it exit. If the child has
-    exited by itself, this keeps waiting for a change, unless `is_service` is set.
+    A changed file or a request to stop makes the child drain, and a second request makes it exit.
     """
     has_changed = is_draining = False
     while True:

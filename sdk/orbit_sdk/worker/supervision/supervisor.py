@@ -1,14 +1,10 @@
 """Keeps a number of worker processes running. Each one is the same command line, started again.
 
-The supervisor runs no task itself. It polls its children (`child.py`), and `_maintain` handles each of these cases:
+A child that exits is replaced, after a growing delay if it failed. But if it has a configuration error, or Orbit has
+refused its worker, a replacement would fail too, so the supervisor stops.
 
-- A child has exited. It is replaced, after a growing delay if it failed. But if it has a configuration error, or Orbit
-  has refused its worker, a replacement would fail too, so the supervisor stops.
-- A child is *overdue*, and is killed. It hangs during its startup, or is silent although all its tasks have timed out.
-- A child asks to be replaced, or is *silent*: its event loop has stopped sending its periodic beats. It may still be
-  running tasks, so it is left to drain while its replacement starts.
-
-While every child is *steady* (connected to a server, and in none of these cases), the supervisor polls less often.
+A child that is silent or asks to be replaced may still be running tasks, so it is left to drain while its replacement
+starts. It is killed if it hangs during its startup, or is silent although all its tasks have timed out.
 """
 
 import os
@@ -139,7 +135,6 @@ class Supervisor:
         poller.poll(seconds * 1000)
 
     def _maintain(self, position: _Position) -> None:
-        """Poll the position's processes, and start, kill or replace the current one as needed."""
         self._poll_predecessors(position)
         child = position.current
         if child is None:
@@ -162,7 +157,6 @@ class Supervisor:
             position.predecessors.append(child)
 
     def _poll_predecessors(self, position: _Position) -> None:
-        """Forget the replaced processes that have exited, and kill those that hang."""
         for predecessor in list(position.predecessors):
             status = predecessor.poll()
             if status is not None:
@@ -176,9 +170,8 @@ class Supervisor:
     def _may_replace(self, position: _Position) -> bool:
         """Whether another process may start while the position's predecessors still drain.
 
-        Without a limit, long tasks could keep ever more draining processes alive. So no process starts while the
-        predecessors together run `concurrency` tasks. That wastes no capacity, because a position is meant to run just
-        that many. A predecessor without a task counts as running one, so that such processes cannot pile up either.
+        Long tasks must not keep ever more draining processes alive. So no process starts while the predecessors run
+        `concurrency` tasks, which is all that a position is meant to run. An idle predecessor counts as running one.
         """
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 
@@ -197,7 +190,6 @@ class Supervisor:
             self._restart_later(position, f"a worker process could not be started: {error}")
 
     def _on_exit(self, position: _Position, child: Child, status: int) -> None:
-        """Decide what follows the exit of a position's process: a new one at once or later, or the supervisor's end."""
         name = f"worker process {child.process.pid}"
         is_configured = Notice.CONFIGURED in child.notices  # It got as far as starting its worker.
         is_recycled = is_configured and status == 0  # Its worker ran and stopped cleanly, so it is replaced at once.

@@ -1,1 +1,4 @@
-"""Hides the arguments of sensitive tasks. Start with `scopes.py`."""
+"""Hides the arguments of sensitive tasks. Start with `scopes.py`.
+
+A `Mask` replaces one task's arguments with `***`: in a text when it is called, and in nested data with `in_data`.
+"""

@@ -1,8 +1,6 @@
 """Copies an exception for log handlers: the same class name and lines, a masked message, and no local variables.
 
 The exception itself cannot be changed, because the task may still handle it, and its frames may still be running.
-
-A `Mask` is a function that replaces a sensitive task's arguments in a text with `***`.
 """
 
 import traceback
@@ -55,8 +53,7 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
         copy = _class_named(*names, is_group=False)(mask(text_of(error)))
     for note in vars(error).get("__notes__") or ():
         copy.add_note(mask(text_of(note)))
-    # The original is kept inside a function, so that a log handler that prints the copy's attributes does not reveal
-    # it.
+    # The original is kept inside a function, so that printing the copy's attributes does not reveal it.
     vars(copy)[_ORIGINAL] = lambda: error
     return copy.with_traceback(_without_variables(error.__traceback__))
 

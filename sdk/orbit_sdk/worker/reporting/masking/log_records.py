@@ -1,9 +1,4 @@
-"""Hides the arguments of sensitive tasks in the records of `logging`, and in structlog's events if it is imported.
-
-A `Mask` replaces those arguments with `***`: in a text when it is called, and in nested data with `in_data`.
-`mask_for(error)` returns the running task's mask, or else the one attached to the exception, or None if there is
-nothing to hide.
-"""
+"""Hides the arguments of sensitive tasks in the records of `logging`, and in structlog's events if it is imported."""
 
 import logging
 import sys
@@ -92,13 +87,11 @@ class _MaskedProcessor:
 
 
 def _masked_exception(event: dict[Any, Any], mask: Mask) -> dict[Any, Any]:
-    """Return the event with a masked copy of its exception, if it has one."""
     error = _error_in(event.get("exc_info"))
     return event if error is None else {**event, "exc_info": masked_exc_info(error, mask)}
 
 
 def _masked_values(event: dict[Any, Any], mask: Mask) -> dict[Any, Any]:
-    """Return the event with its keys and values masked, apart from structlog's own keys and the exception."""
     masked = {}
     for name, value in event.items():
         masked_name = name if name in _STRUCTLOG_KEYS else mask.in_data(name)

@@ -75,7 +75,6 @@ def masked_json(value: object) -> object:
 
 @contextmanager
 def _masking_block_and_its_errors(mask: Mask) -> Iterator[None]:
-    """Make `mask` the current one during the block, and attach it to an exception that leaves the block."""
     _hook_into_logging_and_sentry()
     values_with_mask = attempt_scope.current()._replace(mask=mask)
     try:
@@ -88,7 +87,6 @@ def _masking_block_and_its_errors(mask: Mask) -> Iterator[None]:
 
 @contextmanager
 def _masking_only_errors(payload: object) -> Iterator[None]:
-    """Attach a mask for `payload` to an exception that leaves the block."""
     _hook_into_logging_and_sentry()
     try:
         yield

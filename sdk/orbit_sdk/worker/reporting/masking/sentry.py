@@ -1,8 +1,7 @@
 """Hides the arguments of sensitive tasks in what Sentry sends, if the program has set it up.
 
-Sentry calls its client's `before_…` hooks just before it sends an item, such as an event. This module replaces each of
-them with a `_Hook`, which removes local variables from the item and replaces the task's arguments with `***`. An event
-processor would run too early, before Sentry has added a Celery task's arguments and the current stack to the event.
+This module replaces the `before_…` hooks of Sentry's client. An event processor would run too early, before Sentry has
+added a Celery task's arguments and the current stack to the event.
 """
 
 import sys
@@ -44,7 +43,6 @@ def hide_payloads() -> None:
 
 
 def _wrap(*names: str) -> None:
-    """Replace these hooks of Sentry's client with a `_Hook`, if a client is active."""
     get_client = getattr(sys.modules.get("sentry_sdk"), "get_client", None)  # Version 1 lacks it.
     if get_client is None:
         return
@@ -88,8 +86,7 @@ class _Hook:
         if mask is None:
             return item
         if error is not None and self.is_for_errors:
-            # Sentry drops a repeated exception, but does not recognize a log record's copy as a repeat. So the
-            # duplicate is dropped here.
+            # Sentry drops a repeated exception, but does not recognize a log record's copy as a repeat.
             if vars(error).get(_SENT):
                 return None
             vars(error)[_SENT] = True
@@ -122,7 +119,6 @@ def _drop_variables(item: Item, *, only_orbits: bool) -> None:
 
 
 def _frames_in(item: Item) -> Iterator[Item]:
-    """Yield the stack frames of an item, and those of its exceptions and threads."""
     with_stacks = [item]
     for group in filter(None, (item.get("exception"), item.get("threads"))):
         if isinstance(group, dict):
@@ -139,7 +135,6 @@ def _masked_item(item: Item, mask: Mask) -> Item:
 
 
 def _masked_member(name: str, value: Any, mask: Mask) -> Any:
-    """Mask one member of an item, according to what its name says about its content."""
     if name in _STRUCTURE:
         return value
     if name in _DATA:

@@ -100,7 +100,6 @@ def _secret_part(payload: object) -> object:
     match payload:
         case {"celery": {"reference": str()}, **arguments}:  # A Celery task's name and ID are in the member "celery".
             payload = arguments
-    # The payload of a function's call has `args` and `kwargs`, and no members other than _CALL_MEMBERS.
     if isinstance(payload, dict) and {"args", "kwargs"} <= payload.keys() <= _CALL_MEMBERS:
         return [payload["args"], payload["kwargs"]]
     return payload

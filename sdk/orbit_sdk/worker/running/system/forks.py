@@ -70,7 +70,6 @@ def _descriptor(channel: _HasDescriptor) -> int:
 
 
 def _is_fork_guarded() -> bool:
-    """Whether an open `guarded_forks` applies to this thread."""
     covers_main_thread = any(_guards)
     if covers_main_thread:
         return True
@@ -78,7 +77,6 @@ def _is_fork_guarded() -> bool:
 
 
 def _before_fork() -> None:
-    """If the fork is guarded, block the stop signals and note the open connections. Python calls this at each fork."""
     _forking.mask = None
     if _is_fork_guarded():
         # Python discards a signal that reaches the new process before its handlers are reset.
@@ -93,7 +91,6 @@ def _restore_mask() -> None:
 
 
 def _after_fork_in_child() -> None:
-    """After a guarded fork, drop the worker's signal handlers, sockets and connections in the new process."""
     _guards.clear()
     if _forking.mask is None:
         return

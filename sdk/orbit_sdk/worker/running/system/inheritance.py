@@ -1,7 +1,4 @@
-"""Decides what a forked child keeps of its worker's state.
-
-`template.py` uses it. The *template* is the process that a worker forks at its start, and that forks its children.
-"""
+"""Decides what a forked child keeps of its worker's state."""
 
 import atexit
 import logging
@@ -20,12 +17,11 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 class LateState:
     """What a child must get from its worker, because the worker sets it after it has forked the template.
 
-    That is Orbit's environment variables, which include the server's address, and the mark by which `orphans.py`
-    recognizes the worker's descendants.
+    That is the mark, and Orbit's environment variables, which include the server's address.
     """
 
     environ: dict[str, str]
-    mark: tuple[int, int]  # The mark is a value of RLIMIT_RSS, so this is that limit's soft and hard value.
+    mark: tuple[int, int]  # The soft and the hard value of the limit.
 
     @classmethod
     def of_this_process(cls) -> Self:
@@ -59,9 +55,8 @@ class ExitHandlers:
     something that the worker still needs, such as a temporary directory. With `keeps_inherited`, they run only if the
     worker stops too. Without it, they are removed at once.
 
-    Python cannot list or skip `atexit` functions, but it calls the newest first. The template creates this object,
-    which registers `_after_own_handlers`. That method therefore runs after the child's own functions and before the
-    inherited ones, and can skip the inherited ones by calling `end_process`.
+    Python cannot list or skip `atexit` functions, but it calls the newest first. So `_after_own_handlers`, which the
+    template registers, runs between the two kinds, and can skip the inherited ones by ending the process.
     """
 
     def __init__(self, end_process: Callable[[], NoReturn], *, keeps_inherited: bool) -> None:
@@ -82,7 +77,6 @@ class ExitHandlers:
         python.run_atexit_handlers()
 
     def _after_own_handlers(self) -> None:
-        """Flush the telemetry, and end the process unless the inherited functions are to run."""
         try:
             _send_errors_and_spans()
             _flush_provider("opentelemetry._logs", "get_logger_provider")

@@ -1,9 +1,8 @@
 """Ends the processes that tasks have started when their worker dies, so that they do not run alongside a retry.
 
-A killed worker cannot do that itself. So it starts a helper process beforehand, the *reaper* (`reaper.py`), which acts
-when its pipe to the worker closes. The reaper recognizes the processes by a mark: a huge random value of RLIMIT_RSS.
-Linux does not enforce that limit, and every descendant inherits it, however it is started. An environment variable
-would be lost with `env=`, and a new process group would not receive Ctrl-C.
+A killed worker cannot do that itself, so it starts the reaper beforehand. RLIMIT_RSS serves as the mark because Linux
+does not enforce it, and every descendant inherits it. An environment variable would be lost with `env=`, and a new
+process group would not receive Ctrl-C.
 """
 
 import os

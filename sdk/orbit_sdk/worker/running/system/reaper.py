@@ -1,9 +1,6 @@
 """A program that waits for its worker to die, then kills the processes that carry the worker's mark.
 
 It imports only the standard library, so that it starts quickly and stays small.
-
-The *mark* is a random value of RLIMIT_RSS that the worker sets in `orphans.py`, and that all its descendants inherit.
-`worker` is the worker's process ID.
 """
 
 import os

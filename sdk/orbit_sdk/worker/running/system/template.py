@@ -1,7 +1,6 @@
-"""Forks a worker's child processes from a *template*: a copy of the worker from before it had threads or connections.
+"""Forks a worker's child processes from its template.
 
-Forking the running worker itself would copy its locks and sockets in an unknown state. A child of the template is a
-copy of the program as it was at its start, and shares most of its memory.
+Forking the running worker itself would copy its locks and sockets in an unknown state.
 
 `Template` is the worker's side, and `_Forker` runs in the template. To start a child:
 
@@ -40,8 +39,7 @@ class Template:
     """
 
     def __init__(self, *, keeps_exit_handlers: bool = False) -> None:
-        require(FORK_NAMES)  # This raises ConfigError if Python lacks a private name that forking needs.
-        # The worker and its children share log files, and must not each rotate them.
+        require(FORK_NAMES)
         log_rotation.follow_rotations()
         self._requests, template_end = socket.socketpair()
         for end in (self._requests, template_end):
@@ -120,8 +118,7 @@ class _Forker:
         self._exit_handlers = inheritance.ExitHandlers(_exit, keeps_inherited=keeps_exit_handlers)
         self._requests = requests
         self._channels: dict[int, Connection] = {}  # by the child's ID
-        # Python writes to `_wakeup` when a signal arrives, such as SIGCHLD. That makes `_signaled` readable, and wakes
-        # `run`.
+        # Python writes to `_wakeup` when a signal such as SIGCHLD arrives, which wakes `run`.
         self._signaled, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup)
@@ -163,7 +160,6 @@ class _Forker:
             os.waitpid(pid, 0)
 
     def _fork(self, pipe: Connection, channel: Connection) -> None:
-        """Fork a child, and send the worker its process ID, or else the error."""
         with pipe, stop_signals_blocked():
             try:
                 pid = os.fork()
@@ -184,7 +180,6 @@ class _Forker:
                     _answer(channel, os.waitstatus_to_exitcode(status))
 
     def _become_child(self, pipe: Connection, channel: Connection) -> None:
-        """In a new child, drop the template's signal handlers and sockets, and run the worker's target."""
         signal.set_wakeup_fd(-1)
         for number, handler in self._handlers.items():
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
@@ -195,7 +190,7 @@ class _Forker:
             sibling.close()
         with channel:
             state, target = channel.recv()
-        state.apply()  # This sets what the worker has changed since the template was forked.
+        state.apply()
         run_fork_handlers()  # With these, libraries such as kombu drop their inherited connections.
         worker_stops = target(pipe)
         self._exit_handlers.run(worker_stops=worker_stops)

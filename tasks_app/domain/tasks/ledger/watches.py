@@ -8,15 +8,14 @@ worker renews it. The other kinds are always recorded (docs/internals/decisions/
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from itertools import pairwise
 from typing import Final, NamedTuple
-
-from django.db.models import OuterRef, Subquery
 
 from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.columns import EventRow
 from tasks_app.databases.dialect import Query, insert_statement
-from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
+from tasks_app.databases.transactions import Tx, database_now_us, reading, run_idempotent_transaction
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Ending, FailureWatch, Handler
@@ -27,6 +26,7 @@ from tasks_app.states import FINAL_STATES, EventType
 _RENEWAL_INTERVAL: Final = timedelta(hours=1)
 _LIFETIME: Final = WATCH_PERIOD + _RENEWAL_INTERVAL
 _CACHE_SIZE_MAX: Final = 20_000
+_ABOVE_REFS: Final = 2**62
 _COLUMNS: Final = ("ending_id", "namespace_id", "kind", "handler_ref", "task_id", "queue_id", "state", "revision")
 _EXPIRY_COLUMNS: Final = {EndingKind.FAILURE: "expires_at", EndingKind.SETTLEMENT: "settlements_expire_at"}
 _versions: dict[int, str] = {}  # by `handler_ref`. A handler's row never changes and is never deleted.
@@ -55,25 +55,41 @@ def watch(
 
     For the kind CELERY, `handlers` are those to leave out, because a task that no worker has can be canceled too.
     """
-    endings = Ending.objects.filter(namespace_id=principal.namespace_id, kind=kind.value)
-    known = Handler.objects.filter(namespace_id=principal.namespace_id).values("pk")
-    if kind is not EndingKind.CELERY:
-        endings = endings.filter(handler_ref__in=known.filter(handler__in=handlers)).order_by("pk")
-    else:
-        if handlers:  # Naming the others spares a scan of the endings that are left out.
-            endings = endings.filter(handler_ref__in=known.exclude(handler__in=handlers))
-        endings = endings.order_by("handler_ref", "pk")  # the order of the index
+    namespace_id, after = principal.namespace_id, after or ""
     if kind in _EXPIRY_COLUMNS:
-        _keep_watching(principal.namespace_id, handlers, _EXPIRY_COLUMNS[kind])
+        _keep_watching(namespace_id, handlers, _EXPIRY_COLUMNS[kind])
     if kind is EndingKind.SETTLEMENT:
         # An older one may have had its follow-up task under an idempotency key that has expired since.
-        endings = endings.filter(pk__gt=ids.id_floor(from_datetime(to_datetime(database_now_us()) - WATCH_PERIOD)))
-    if after is not None:
-        endings = endings.filter(pk__gt=after)
-    if principal.queue_scope is not None:
-        endings = endings.filter(queue_id__in=sorted(principal.queue_scope))
-    name = Subquery(Handler.objects.filter(pk=OuterRef("handler_ref")).values("handler"))
-    return [Listed(*row) for row in endings.annotate(handler=name).values_list(*Listed._fields)[:limit]]
+        after = max(after, ids.id_floor(from_datetime(to_datetime(database_now_us()) - WATCH_PERIOD)))
+    refs = sorted(Handler.objects.filter(namespace_id=namespace_id, handler__in=handlers).values_list("pk", flat=True))
+    if kind is EndingKind.CELERY:
+        ranges = [(below + 1, above) for below, above in pairwise([0, *refs, _ABOVE_REFS])]
+    else:
+        ranges = [(ref, ref + 1) for ref in refs]
+    if not ranges:
+        return []
+    with reading() as tx:
+        # One seek for each range. With `handler_ref IN (…)`, each page of a backlog would sort the whole backlog.
+        starts = [(namespace_id, first, stop, after) for first, stop in ranges]
+        select = _select_range(tx, kind, principal.queue_scope, limit)
+        rows = tx.rows(*tx.dialect.for_each(select, ("namespace", "first", "stop", "after"), starts))
+    return sorted(Listed(*row) for row in rows)[:limit]
+
+
+def _select_range(tx: Tx, kind: EndingKind, queue_scope: Collection[str] | None, limit: int) -> str:
+    """Returns the SELECT of the first endings in a range of handlers, for `for_each`."""
+    in_scope = ""
+    if queue_scope is not None:  # These are the stored IDs of queues, so they need no escaping.
+        in_scope = " AND queue_id IN ('" + "', '".join(sorted(queue_scope)) + "')"
+    handler = "(SELECT h.handler FROM orbit_handler h WHERE h.handler_ref = e.handler_ref)"
+    # With `handler_ref = …`, PostgreSQL could get the same order from the primary key, and MariaDB would sort.
+    return (
+        f"SELECT ending_id, task_id, {handler} AS handler, state, revision, event_type"
+        f" FROM orbit_ending e{tx.dialect.force_index('ending_to_follow')}"
+        f" WHERE namespace_id = {{namespace}} AND kind = '{kind.value}'"
+        f" AND handler_ref >= {{first}} AND handler_ref < {{stop}} AND ending_id > {{after}}{in_scope}"
+        f" ORDER BY handler_ref, ending_id LIMIT {limit:d}"
+    )
 
 
 def _keep_watching(namespace_id: str, handlers: Collection[str], column: str) -> None:

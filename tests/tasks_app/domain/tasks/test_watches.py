@@ -2,6 +2,7 @@
 
 import pytest
 
+from tasks_app import ids
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.ledger import watches
@@ -15,6 +16,7 @@ from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.endings import Report
 from tasks_app.shared.endings import EndingKind
 from tasks_app.states import TaskState
+from tests.support.domain.query_costs import BACKLOG, assert_not_more, work_of
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 
@@ -205,6 +207,29 @@ def test_each_change_of_an_ended_or_unknown_celery_task_is_listed(tenant, is_cac
     confirm(tenant.principal, read)
 
     assert of_celery(tenant) == [(task_ids[3], "RECONCILED", "SUCCEEDED"), (task_ids[1], "REPLAYED", "FAILED")]
+
+
+@pytest.mark.parametrize("kind", EndingKind)
+@pytest.mark.parametrize("handler_count", [1, 2])
+def test_a_page_costs_no_more_with_a_backlog(tenant, kind, handler_count):
+    names = ["a", "b"][:handler_count]
+    refs = [f.row(f.submit(tenant, handler=name)).handler_ref for name in names]
+    f.submit(tenant, handler="skipped")
+    handlers = ["skipped"] if kind is EndingKind.CELERY else names
+    columns = {"namespace_id": tenant.principal.namespace_id, "queue_id": tenant.queue_id, "task_id": "0" * 32}
+    columns |= {"kind": kind.value, "state": "FAILED", "revision": 1}
+    columns["event_type"] = None if kind is EndingKind.FAILURE else "RECONCILED"
+
+    def cost_after_adding(count):
+        now = f.now()
+        Ending.objects.bulk_create(
+            Ending(ending_id=ids.new_id(now), handler_ref=refs[n % len(refs)], **columns) for n in range(count)
+        )
+        assert len(watch(tenant.principal, kind, handlers, limit=5)) == 5
+        return work_of(lambda: watch(tenant.principal, kind, handlers, limit=5))
+
+    alone = cost_after_adding(10)
+    assert_not_more(cost_after_adding(BACKLOG), alone)
 
 
 def test_the_routes_list_and_confirm_endings(tenant):

@@ -1,11 +1,10 @@
-"""Reads tasks, batches and plans (schedules) from JSON files. Invalid input is a usage error (`BadParameter`).
+"""Reads tasks, batches and plans from JSON files. Invalid input is a usage error (`BadParameter`).
 
 The files hold the API's own objects, except that a task may name its queue instead of giving the ID. A task together
 with its key, `{"idempotency_key": …, "task": …}`, is called an *item*.
 
-A payload's numbers must be sent exactly as they were written, but validation needs Python's numbers. So most documents
-are parsed twice. The *plain* form (`Numbers.EXACT`) has Python's numbers, and is validated. The *literal* form
-(`Numbers.LITERAL`) keeps numbers as text, and supplies the payload.
+A payload's numbers must be sent exactly as they were written, so most documents are parsed twice. The *plain* form has
+Python's numbers, and is validated. The *literal* form keeps numbers as text, and supplies the payload.
 """
 
 import sys
@@ -34,10 +33,7 @@ def parse_json(data: bytes | str, what: str, *, numbers: Numbers = Numbers.LITER
 
 
 def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
-    """Return the idempotency key and the task of a file.
-
-    The file has either a task object, which needs `--key`, or an object with `idempotency_key` and `task`.
-    """
+    """Return the idempotency key and the task of a file, which has an item, or a task that needs `--key`."""
     plain, literal = _parse_twice(_read_bytes(path), _name(path))
     _check_object(plain, _name(path))
     if plain.keys() & _ITEM_MEMBERS:
@@ -68,7 +64,6 @@ def _item_on_line(line: bytes, number: int, file_name: str) -> BatchItem:
 
 
 def _items_in_document(data: bytes, name: str) -> list[BatchItem]:
-    """Read the items of a batch file that is one JSON document. `name` names the file in messages."""
     plain, literal = _parse_twice(data, name)
     if isinstance(plain, dict):
         if plain.keys() & _ITEM_MEMBERS:  # PowerShell's ConvertTo-Json writes a list of one item as that item
@@ -109,7 +104,6 @@ def _read_bytes(path: Path) -> bytes:
 
 
 def _parse_twice(data: bytes, what: str, first_line: int = 1) -> tuple[Any, Any]:
-    """Return the plain and the literal form of a document. Messages call it `what`, and count from `first_line`."""
     plain = parse_json(data, what, numbers=Numbers.EXACT, first_line=first_line)
     return plain, parse_json(data, what)
 
@@ -135,7 +129,6 @@ def _item(plain: Any, literal: Any, prefix: str) -> BatchItem:
 
 
 def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
-    """Convert a task object, in both forms of `_parse_twice`, to a SubmitTask. `place` names it in messages."""
     _check_object(plain, place)
     members = {**plain, "queue": _queue(plain, place)}
     members.pop("queue_id", None)
@@ -153,7 +146,6 @@ def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
 
 
 def _queue(task: dict[str, Any], place: str) -> str:
-    """Return the queue's name or ID, whichever the task object has."""
     if ("queue" in task) == ("queue_id" in task):
         raise BadParameter(f"{place}: set exactly one of queue (a name) and queue_id")
     member = "queue" if "queue" in task else "queue_id"

@@ -75,5 +75,4 @@ def _import(name: str) -> Any:
 
 
 def _attribute(module: Any, path: str) -> Any:
-    """Follow a dotted path of attributes, and return None if one is missing."""
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), module)

@@ -88,10 +88,7 @@ app = _create_app("Set ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN).", 
 
 
 def run(arguments: Sequence[str], project: Project | None = None) -> int:
-    """Run one command line and return its exit code.
-
-    `manage.py orbit_cli` passes a `project`, whose server is used instead of the one that the environment names.
-    """
+    """Run one command line and return its exit code. With a `project`, use its server instead of the environment's."""
     try:
         _check_encoding(arguments)
         if project is None:
@@ -136,7 +133,6 @@ def _with_json_first(arguments: Sequence[str]) -> list[str]:
 def _print_error(error: OrbitError) -> None:
     """Print the error on standard error. A `_Refusal` is one that the server has sent, with a code and details."""
     if not session.json:
-        # The details are listed only if there are several.
         details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
         lines = [f"orbit: {error}", *(f"  {detail.get('field')}: {detail.get('reason')}" for detail in details)]
         print("\n".join(map(escape_line, lines)), file=sys.stderr)

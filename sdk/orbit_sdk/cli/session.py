@@ -1,7 +1,6 @@
 """The state that all commands share: the global options, the client, and how results are printed.
 
-A `Session` here is one run of the command line, and not a worker's session on the server. Its `project` is the Django
-project if the command runs as `manage.py orbit_cli`, and otherwise None.
+A `Session` here is one run of the command line, and not a worker's session on the server.
 """
 
 import codecs
@@ -34,8 +33,6 @@ Rows = Iterable[Sequence[object]]
 
 
 class ExitCode(enum.IntEnum):
-    """The exit codes that all commands share."""
-
     OK = 0
     REFUSED = 1  # The server refused the request, or the task did not succeed.
     USAGE = 2  # The arguments or the configuration are wrong.
@@ -130,7 +127,6 @@ class Session:
 
     @cached_property
     def one_page(self) -> OrbitClient:
-        """A client whose lists end after their first page."""
         return _FirstPageClient(credentials=self.credentials, timeout=self.timeout, transport=self._transport)
 
     @property

@@ -1,9 +1,6 @@
 """Reads from a task's history why it is in its state: an open step, a lost worker, a timeout or a cancellation.
 
 These requests only add to a command's result. If one fails, the command prints a warning and keeps its exit status.
-
-An *open step* has started and has no recorded result. `task.contents_hidden` means that the credential may not read the
-task's contents, and `task.losses` counts its lost attempts.
 """
 
 import shlex
@@ -61,7 +58,6 @@ def _may_have_lost_attempt(task: Task) -> bool:
 
 
 def _describe_loss(task: Task, attempt: Attempt) -> str:
-    """Says why an attempt was lost, with its error or with what its worker has reported since."""
     if attempt.error is not None and attempt.error.code == "DRAIN_EXPIRED":
         why = "worker stopped"
     elif task.error and task.error.code == "ATTEMPT_TIMEOUT":
@@ -87,7 +83,6 @@ def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:
     if not durations:
         return {}
 
-    # `_read` works with lists, so this is the one task, or empty if the request failed.
     tasks = _read("a timeout", lambda: [session.client.get_task(task_id)])
     timeout_ms = tasks[0].attempt_timeout_ms if tasks else None
     if timeout_ms is None:
@@ -108,7 +103,6 @@ def cancel_reason(task: Task) -> str | None:
 
 
 def _read(purpose: str, request: Callable[[], Iterable[T]]) -> list[T]:
-    """Returns the items, or prints a warning and returns none."""
     try:
         return list(request())
     except OrbitError as error:

@@ -20,7 +20,6 @@ def _set_up_process(*, as_json: bool) -> None:
         handler = logging.StreamHandler()
         if not as_json:
             handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-        # NOTSET means that the program has not chosen a level for the logger of the worker's events.
         if events.configured_level() == logging.NOTSET:
             handler.addFilter(_is_notable)
         # WARNING is the root logger's default, so only another level counts as the program's choice.

@@ -51,7 +51,7 @@ def cancel_all(
         "priority": priority,
         "resource_key": resource_key,
         "fairness_key": fairness_key,
-        "tag": one_tag(tag),  # Refuses a repeated --tag.
+        "tag": one_tag(tag),
         "parent_task_id": None if parent is None else normalized_id(parent),
         "created_from": _time(created_from, "--created-from"),
         "created_to": _time(created_to, "--created-to"),

@@ -1,8 +1,4 @@
-"""`orbit dlq …`: failed tasks that were neither replayed nor dismissed.
-
-`session` has the client and the output of the running command. `session.one_page` is a client whose lists end after one
-page, and `session.last_data` is the JSON of the latest response, which `--json` prints.
-"""
+"""`orbit dlq …`: failed tasks that were neither replayed nor dismissed."""
 
 import secrets
 from collections.abc import Sequence

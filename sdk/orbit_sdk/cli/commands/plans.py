@@ -1,8 +1,7 @@
 """`orbit plan …`: schedules.
 
-A *plan* is a schedule with numbered *versions* of its definition, one of which is active. Its *revision* is a token
-that detects concurrent changes. A *firing* is one occasion on which it was due. A plan's *source* is the program whose
-code declares it, if any. `session.one_page` is a client whose lists end after one page.
+A plan has numbered *versions* of its definition, one of which is active. A *firing* is one occasion on which it was
+due. Its *source* is the program whose code declares it, if any.
 """
 
 from pathlib import Path
@@ -60,7 +59,6 @@ def _show(plan: Plan) -> None:
 
 
 def _warn_about_steps(definition: dict[str, Any]) -> None:
-    """Warn about each cron step that does not do what it suggests. For example, `*/45` is not every 45 minutes."""
     for warning in step_warnings(definition["schedule"].get("cron") or ""):
         session.warn(warning)
 

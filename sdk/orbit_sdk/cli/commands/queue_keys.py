@@ -1,7 +1,4 @@
-"""`orbit queue keys`, `set-key`, `pause-key` and `resume-key`: the fairness keys of a queue.
-
-`queues.py` registers these functions as commands. `session.one_page` is a client whose lists end after one page.
-"""
+"""`orbit queue keys`, `set-key`, `pause-key` and `resume-key`: the fairness keys of a queue."""
 
 from typing import Annotated, Any
 
@@ -42,7 +39,6 @@ def set_key(
     ] = None,
 ) -> None:
     """Change the settings of a fairness key. Omitted ones stay unchanged."""
-    # An omitted option becomes UNSET, which keeps the setting. The value `none` becomes None, which removes it.
     option_values = {
         "weight": UNSET if weight is None else weight,
         "max_running": parse_count(max_running, "--max-running"),
@@ -80,7 +76,6 @@ def _change(queue: str, key: str, **changes: Any) -> QueueKey:
 
 
 def _row(key: QueueKey, queue: Queue) -> tuple[object, ...]:
-    """Return the key's cells for `_HEADERS`. `queue` supplies the limits that the key does not set."""
     return (
         key.key,
         "yes" if key.paused else "no" + hold_note(key),
@@ -94,5 +89,4 @@ def _row(key: QueueKey, queue: Queue) -> tuple[object, ...]:
 
 
 def _limit(own: int | str | None, inherited: int | str | None) -> int | str | None:
-    """Return the key's own limit, or else the queue's limit for each key, marked as such."""
     return f"{inherited} (queue)" if own is None and inherited is not None else own

@@ -1,8 +1,4 @@
-"""`orbit status` and `orbit queue …`.
-
-`session` has the client and the output of the running command. `session.one_page` is a client whose lists end after one
-page. The argument `data` is what `--json` prints instead of the text.
-"""
+"""`orbit status` and `orbit queue …`."""
 
 import time
 from contextlib import suppress
@@ -66,10 +62,7 @@ def status(
 
 
 def _warn_of_halts() -> None:
-    """Warn if a sequence is halted, which means that it stopped at a task that did not succeed.
-
-    Such a sequence has work left even if no task is unfinished, so the counts would mislead.
-    """
+    """Warn if a sequence is halted. It has work left even if no task is unfinished, so the counts would mislead."""
     try:
         halt = next(iter(session.client.list_halted_sequences(page_size=1)), None)
     except PermissionDenied:  # The credential cannot read tasks.
@@ -88,8 +81,7 @@ def _read_status(names: list[str] | None, by_priority: bool) -> Status:
 def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
     """Fetch a queue's statistics. Counting finished tasks is slow, so skip those that the output does not show.
 
-    Of the finished tasks, the table shows only the FAILED ones. `--by-priority` shows none, so it names an unfinished
-    state, which makes the server count no finished tasks.
+    `--by-priority` shows none, so it names an unfinished state, which makes the server count no finished tasks.
     """
     if session.json:
         return session.client.queue_stats(queue.queue_id)
@@ -107,7 +99,6 @@ def _backlogs(found: Status) -> str:
 
 
 def _row(queue: Queue, stats: QueueStats) -> tuple[object, ...]:
-    """Return the queue's cells for `STATUS_HEADERS`. The last says why the queue's next task has not started."""
     counts = stats.counts
     oldest = max(stats.oldest_waiting_ms_by_priority.values(), default=0)
     return (

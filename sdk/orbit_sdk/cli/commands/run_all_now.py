@@ -58,5 +58,4 @@ def run_all_now(
 
 
 def _show(text: str, result: RunNowResult) -> None:
-    """Print `text`, or the counts if the command has `--json`."""
     session.show(text, data={"matched": result.matched, "made_due": result.made_due, "as_of": result.as_of.isoformat()})

@@ -1,7 +1,6 @@
 """`orbit sequence …`: halted sequences, and the tasks of one sequence.
 
-A sequence is *halted* when its head has failed and the tasks behind it wait for an operator. `session.one_page` is a
-client that fetches only one page of a list.
+A sequence is *halted* when its head has failed and the tasks behind it wait for an operator.
 """
 
 from typing import Annotated

@@ -1,8 +1,4 @@
-"""`orbit env` and `orbit doctor`: show the configuration, and say what is missing.
-
-A *node* is a server. `session.project` is set if the command runs as `manage.py orbit_cli`. A project with the option
-`NODE` runs its own servers, and has `DiscoveredCredentials`, whose token is derived from its secret key.
-"""
+"""`orbit env` and `orbit doctor`: show the configuration, and say what is missing."""
 
 import os
 import platform
@@ -93,7 +89,6 @@ def _examine() -> Iterator[Finding]:
 
 
 def _credentials(credentials: Credentials) -> Finding:
-    """Report where the credentials come from, and whether other users can access their file."""
     if isinstance(credentials, DiscoveredCredentials):
         return Finding("credentials", "derived from the project's secret key")
     if credentials.path is None:
@@ -119,7 +114,6 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
             fix = "check the node's certificate and host name; for a private CA, set SSL_CERT_FILE to its certificate"
         yield Finding("node", f"{credentials.url}: {error}", fix)
         return
-    # `explain_response` and `explain_path` describe the likely mistake in the URL, if they recognize one.
     if response.is_redirect and (mistake := explain_response(credentials.url, response.status_code, response.headers)):
         yield Finding("node", f"{credentials.url} is not the address of Orbit's API ({response.status_code})", mistake)
         return
@@ -140,7 +134,6 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
 
 
 def _clock(date_header: str) -> Finding:
-    """Compare this machine's clock with the time in the server's response."""
     skew = abs((datetime.now(UTC) - parsedate_to_datetime(date_header)).total_seconds())
     difference = f"{skew:.0f} s from the node's"
     if skew > SKEW_SECONDS_MAX:

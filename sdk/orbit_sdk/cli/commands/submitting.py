@@ -104,7 +104,6 @@ def submit(
 def _key_options(
     fairness_key: str | None, debounce_key: str | None, wait_ms: int | None, max_wait_ms: int | None
 ) -> dict[str, Any]:
-    """The task options `fairness_key` and `debounce`, if they were given."""
     if fairness_key is not None:
         checked_name(fairness_key, "--fairness-key")  # It raises ConfigError for an invalid name.
     debounce = None
@@ -119,7 +118,6 @@ def _key_options(
 
 
 def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
-    """Submit the task and print its ID. With `wait`, then wait for the task and exit with the code for its state."""
     accepted = session.client.submit_task(key, task)
     # With both --wait and --json, the finished task must be the only JSON document in the output.
     if wait is None or not session.json:
@@ -145,7 +143,6 @@ def batch(file: TaskFile) -> None:
 
 
 def batch_row(item: BatchItemResult) -> tuple[object, ...]:
-    """Return the cells under `BATCH_HEADERS` for one item's result."""
     if item.error is not None:
         return item.status, None, item.error.code, item.error.message
     assert item.receipt is not None

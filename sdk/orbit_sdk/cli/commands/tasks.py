@@ -1,9 +1,4 @@
-"""`orbit task …`: read and control one task.
-
-A change names the task's *revision*, and the server refuses it if the task has changed since. An *open step* is a step
-that has started and has no recorded result. With `--json`, `session.show` and `session.show_table` print their `data`
-instead of the text, or the last response if they get no `data`.
-"""
+"""`orbit task …`: read and control one task."""
 
 import time
 from datetime import UTC, datetime
@@ -256,14 +251,12 @@ def attempts(task_id: TaskId) -> None:
     task_attempts = list(session.client.task_attempts(task_id, page_size=_PAGE_SIZE))
     # By default --json prints the last response, which is incomplete if there were several pages.
     all_pages = {"items": [attempt.raw for attempt in task_attempts]} if len(task_attempts) > _PAGE_SIZE else None
-    # `timeouts` maps the number of each attempt that timed out to a description of the timeout.
     timeouts = {} if session.json else task_history.timed_out(task_id, task_attempts)
     rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in task_attempts]
     session.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)
 
 
 def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
-    """Return the attempt's cells. `timeout` describes the timeout that ended it, and is shown if it has no error."""
     late = attempt.late_report  # what the worker reported after the attempt had already ended
     state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
     # An attempt ends as WAITING when its task pauses. If it also has an error, the pause is for a retry.

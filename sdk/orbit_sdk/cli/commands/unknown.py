@@ -1,8 +1,7 @@
 """`orbit task unknown` and `orbit task reconcile-all`: list UNKNOWN tasks by incident, and resolve many of them.
 
-A task is UNKNOWN if Orbit cannot tell whether its interrupted attempt took effect. An *incident* groups the tasks that
-have the same cause, such as the loss of one worker. An *open step* has started and has no recorded result. A task is
-*automatic* while Orbit is still trying to resolve it, and `needs_operator` otherwise.
+An *incident* groups the tasks that have the same cause, such as the loss of one worker. A task is *automatic* while
+Orbit is still trying to resolve it, and `needs_operator` otherwise.
 """
 
 import sys
@@ -91,7 +90,6 @@ def _matching(incident: str | None, handler: str | None, queue: str | None, tag:
 
 
 def _report_no_match(*, dry_run: bool) -> None:
-    """Warn that the filters match nothing, and name the handlers that do have UNKNOWN tasks."""
     counts = Counter(task.handler for task in _matching(incident=None, handler=None, queue=None, tag=None))
     handlers = ", ".join(f"{handler} ({count})" for handler, count in sorted(counts.items()))
     others = f"Handlers with UNKNOWN tasks: {handlers}. `{session.program} task unknown` lists their incidents."
@@ -104,7 +102,6 @@ def _report_no_match(*, dry_run: bool) -> None:
 
 
 def _warn_of_open_steps(tasks: Sequence[UnknownTask], decision: Decision) -> None:
-    """Say what the decision means for the tasks that have an open step, if there are any."""
     open_steps = sum(task.has_open_step for task in tasks)
     if open_steps:
         effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
@@ -130,7 +127,6 @@ def _select(
 
 
 def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
-    """Ask the user to confirm the decision, and exit if they decline."""
     if not session.json:
         _show_groups(tasks)
     # The server skips a task with an open step if the decision is SUCCEEDED.

@@ -6,9 +6,6 @@ The command can start copies of itself with the same arguments, so `worker` firs
 - With an option such as `--processes`, the process is a *supervisor*, and its children run the tasks.
 - A supervisor's child runs the worker, and reports to the supervisor.
 - Otherwise, the process runs the worker alone.
-
-With `--burst`, a background job (`Burst`) asks Orbit whether any work is left, and drains the worker or the supervisor
-if not.
 """
 
 import os
@@ -72,9 +69,9 @@ def worker(
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     # In a child of --reload, this starts a thread that drains the worker if the parent dies.
     stop_with_reloader()
-    supervised = SupervisedProcess.attach(options)  # None unless a supervisor has started this process
+    supervised = SupervisedProcess.attach(options)
     if supervised is not None:
-        supervised.watch_supervisor()  # Its thread stops this process when the supervisor says so.
+        supervised.watch_supervisor()
 
     if session.json:
         use_json_output()
@@ -113,7 +110,6 @@ def worker(
 
 
 def _command_for_copies() -> list[str]:
-    """Return the command line that starts another copy of this process."""
     if session.project is not None:  # The command runs as `manage.py orbit_cli`, and the copy needs the project too.
         return list(session.project.command_line())
     return [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
@@ -138,8 +134,7 @@ def _run_as_supervisor(
     log = EventLog(quiet=False, as_json=session.json)
     supervisor = Supervisor(command, processes, log, task_worker, health.record_beat)
     if burst_run is not None:
-        # The burst must not end while a child runs a task. Orbit recognizes those tasks by the worker's name, so all
-        # children must use the name that the supervisor asks about.
+        # The burst must not end while a child runs a task, and Orbit recognizes those tasks by the worker's name.
         share_name(task_worker)
         task_worker.background.append(partial(burst_run.run, drain=supervisor.drain))
     with in_background(*task_worker.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=supervisor.drain):
@@ -149,16 +144,12 @@ def _run_as_supervisor(
 def _run_as_child(supervised: SupervisedProcess, task_worker: Worker, *, burst: bool) -> int:
     """Run the worker for a supervisor, and return the number of attempts left unfinished."""
     if burst:
-        take_shared_name(task_worker)  # the name that the supervisor has passed with `share_name`
+        take_shared_name(task_worker)
     return supervised.run(task_worker, json=session.json)
 
 
 @contextmanager
 def _burst_of(task_worker: Worker, app: App | None, health: Health) -> Iterator[Burst]:
-    """Yield the object that ends a `--burst` run when no work is left.
-
-    Its `chores` are functions that it calls before it ends the run, because they may create more work.
-    """
     with OrbitClient.from_credentials(task_worker.credentials) as client:
         chores: list[Callable[[], object]] = []
         if app is not None:

@@ -1,1 +1,16 @@
-"""Lets a task continue across attempts: steps, waits, child tasks and reconciling. Start with `steps.py`."""
+"""Implements steps, waits, child tasks and reconcile functions. Start with `steps.py`.
+
+Every attempt runs the task's code from its start. Orbit stores the task's progress as *records*: named JSON values that
+it sends to the worker when an attempt starts. The *journal* reads and writes them, and `done` has their values by name.
+An operation that must wait *suspends* the task: it raises `Suspended`, which ends the attempt and frees the slot.
+
+- A *gather* submits child tasks and waits for them. Its *fingerprint* is a digest of those children.
+- A *try* is one call of a step's function, and a *backoff* is the wait before the next one.
+- A *once step* has `once=True`, and must not run twice. It is *open* from its report BEGUN until its report DONE or
+  UNDONE. If the attempt ends while it is open, the task becomes UNKNOWN.
+- A *branch* is a thread or an asyncio task that the handler starts, in which it can run steps concurrently.
+- A *scope* is a series in which waits, gathers or children are numbered. Each step's function has its own, because
+  later attempts skip a recorded step and everything inside it.
+
+Operations are `Work` generators (`work.py`), so that threads and coroutines can share them.
+"""

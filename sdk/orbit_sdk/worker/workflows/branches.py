@@ -1,7 +1,4 @@
-"""Identifies the asyncio tasks of a handler, and lets one branch wait for the others.
-
-A *branch* is a thread or an asyncio task that a handler starts, and in which it can run steps concurrently.
-"""
+"""Identifies the asyncio tasks of a handler, and lets one branch wait for the others."""
 
 import asyncio
 import time
@@ -28,7 +25,6 @@ def catch_up(are_behind: Callable[[], bool], pause: Callable[[float], object]) -
 
 
 def current_task() -> asyncio.Task[object] | None:
-    """Return the running asyncio task, or None if there is none."""
     try:
         return asyncio.current_task()
     except RuntimeError:  # This thread has no event loop.

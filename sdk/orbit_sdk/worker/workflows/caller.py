@@ -1,7 +1,6 @@
 """Declares what steps, children and atomic work need to know about the attempt that calls them.
 
-They use these protocols instead of the classes in `handling/context.py`. That module imports them, so importing it
-would make a cycle.
+They cannot import `handling/context.py`, because that module imports them.
 """
 
 import logging

@@ -11,8 +11,6 @@ ran "charge" again and it succeeded, the customer would pay for a canceled order
 
 A recorded exception is rebuilt from JSON, and may lack some of its data. The task's code may then fail on it, although
 it handled the original. The task has *diverged* in that case.
-
-`Steps` has one `CaughtExceptions` for each attempt.
 """
 
 import re
@@ -36,8 +34,8 @@ class _StepException:
     record_name: str
     error: Exception
     outer_step: str | None  # the step whose function called this one
-    # A *branch* is a thread or an asyncio task that the task's code has started. These are the other branches that run
-    # the same coroutine function. They never see this exception, so if they continue, that does not mean it was caught.
+    # The other branches that run the same coroutine function. They never see this exception, so if they continue, that
+    # does not mean it was caught.
     siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
     commit: Future[None] | None = None  # Resolves when Orbit has stored the record. None unless this attempt wrote it.
@@ -56,7 +54,7 @@ class _StepException:
 
 
 class CaughtExceptions:
-    """The exceptions of one attempt's steps. `done` has the task's records by name, and `write` adds one."""
+    """The exceptions of one attempt's steps. `write` adds a record."""
 
     def __init__(self, done: Mapping[str, Any], write: Callable[[str, object], Future[None]]) -> None:
         self._done = done
@@ -70,8 +68,7 @@ class CaughtExceptions:
     def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
         """Return the exception that this call of the step raised in an earlier attempt, unless it was released.
 
-        Each call consumes that record, so the next call of the step gets the next one. `in_branch` returns whether the
-        caller runs in a branch.
+        Each call consumes that record, so the next call of the step gets the next one.
         """
         with self._lock:
             while (name := self._next_name(step)) in self._done:
@@ -105,8 +102,7 @@ class CaughtExceptions:
     def task_continues(self, step: str | None = None, *, is_sleep: bool = False) -> list[Future[None]]:
         """Record the exceptions that the task has caught, because it continues with a step, a wait or a child.
 
-        `step` names the step with which it continues, if any. The caller waits for the returned commits before it does
-        anything else.
+        The caller waits for the returned commits before it does anything else.
         """
         with self._lock:
             visible_to_branch = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
@@ -131,10 +127,7 @@ class CaughtExceptions:
 
     @property
     def diverged_step(self) -> str | None:
-        """The step whose exception has made the task diverge, if any. Read it only once the task has failed.
-
-        That exception was rebuilt with some data missing, and the task has not continued since it was raised.
-        """
+        """The step whose exception has made the task diverge, if any. Read it only once the task has failed."""
         for raised in self._raised:
             if raised.may_diverge:
                 return raised.step

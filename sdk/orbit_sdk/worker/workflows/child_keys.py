@@ -1,9 +1,7 @@
 """Derives the idempotency keys of the children of `ctx.publish`, so that a call has the same key in every attempt.
 
-The handler's own calls have a fixed order, so they are numbered. The order of calls in its *branches*, the threads and
-asyncio tasks that it starts, depends on timing. The key of such a call is therefore derived from the child itself.
-
-Each *scope* has keys of its own. A step's function is one, because later attempts skip it once the step is recorded.
+The handler's own calls have a fixed order, so they are numbered. The order of calls in branches depends on timing, so
+the key of such a call is derived from the child itself.
 """
 
 from __future__ import annotations

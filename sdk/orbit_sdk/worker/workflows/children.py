@@ -1,8 +1,6 @@
 """Builds and validates the child tasks of `ctx.child`, `ctx.publish` and `ctx.gather`.
 
-A child is given as a handler's name with a payload, or as an App task or a Django task with arguments. `build_child`
-turns each of these into a submission, which `publishing.py` sends. For a gather, `adopt` first checks that the parent
-can wait for the children, and `with_restored_result` later converts their results from JSON to the declared types.
+A child is given as a handler's name with a payload, or as an App task or a Django task with arguments.
 """
 
 from __future__ import annotations
@@ -71,7 +69,7 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         publisher = parent._require_publisher()
         args = _arguments(getattr(handler, "name", "a child"), payload, options)
         child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
-        publisher.expect(handler)  # A hook for publishers that run children themselves, as in tests.
+        publisher.expect(handler)
         version = options.get("version") or child.handler_version
         # A submission does not refer to its task. So the parent remembers how to convert the child's result.
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
@@ -82,7 +80,6 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
 
 
 def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, Any]:
-    """Return the fields of the submission that the options replace."""
     overrides: dict[str, Any] = {}
     for name, value in options.items():
         if name in ("args", "kwargs"):

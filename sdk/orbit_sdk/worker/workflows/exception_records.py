@@ -76,7 +76,6 @@ def is_faithful(error: Exception, record: ExceptionRecord) -> bool:
 
 
 def _instance(kind: type[Exception], record: ExceptionRecord) -> Exception:
-    """Create an instance of `kind` with the recorded arguments and attributes, without calling its `__init__`."""
     if record["members"]:
         group_message = record["args"][0]
         members = [rebuilt(member) for member in record["members"]]
@@ -116,9 +115,7 @@ def _integers_of(value: object) -> dict[str, int]:
 
 
 def _fits(value: object) -> bool:
-    """Whether the value is JSON, and small enough for a record."""
     try:
-        # `marked` tags the Decimals, so that they can be restored from JSON.
         return len(encode_text(marked(value), level=_VALUE_LEVEL).encode()) <= VALUE_BYTES_MAX
     except InvalidJson:
         return False

@@ -1,7 +1,6 @@
 """Decides whether a resumed task asks for the children that an earlier attempt submitted.
 
-A task that resumes runs from its start, and so builds its children again. Two children are *equal* if they have the
-same handler, versions and payload. Options such as the priority do not count.
+Two children are *equal* if they have the same handler, versions and payload. Options such as the priority do not count.
 """
 
 from __future__ import annotations

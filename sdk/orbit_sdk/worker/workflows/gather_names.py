@@ -1,9 +1,7 @@
 """Chooses the name under which an unnamed `ctx.gather` is recorded, so that it means the same in every attempt.
 
-The handler's own calls have a fixed order, so they are numbered. The order of calls in its *branches*, the threads and
-asyncio tasks that it starts, depends on timing. Such a gather is therefore named after its children.
-
-Each *scope* has names of its own. A step's function is one, because later attempts skip it once the step is recorded.
+The handler's own calls have a fixed order, so they are numbered. The order of calls in branches depends on timing, so
+such a gather is named after its children.
 """
 
 import threading
@@ -21,7 +19,7 @@ from orbit_sdk.worker.workflows.step_codec import GatherRecord
 
 
 class GatherNames:
-    """The names of one attempt's gathers. `done` has the task's records by name."""
+    """The names of one attempt's gathers."""
 
     def __init__(self, done: Mapping[str, Any]) -> None:
         self._done = done

@@ -1,10 +1,7 @@
 """Remembers which children a call of `ctx.gather` has submitted, while it waits for queue capacity for the others.
 
-Suppose that a gather has 1,000 children, and the queue has room for 400. The task records those 400 as a *part*, and
-waits. Each later attempt submits more, and records another part, until all are submitted.
-
-Within one task, idempotency keys would prevent duplicates anyway. But a replay of the task has other keys, so without
-the parts it would run the first children again.
+The task records the children that fit as a *part*, and waits. Each later attempt records another part, until all are
+submitted. Idempotency keys alone would not do: a replay has other keys, and would run the first children again.
 
 A part lists its children by their positions in the gather. The positions are valid only while the list of children
 stays the same, so a part also has a digest of that list, its `order`. When the server creates a replay, it writes a
@@ -22,7 +19,7 @@ _RECORD_BYTES = 200  # An allowance for the record of a whole gather, apart from
 
 
 class GatherParts:
-    """The recorded parts of the gather `name`. Each is stored as a step, and `done` has the steps by name."""
+    """The recorded parts of the gather `name`."""
 
     def __init__(self, name: str, done: Mapping[str, Any]) -> None:
         self._gather = name

@@ -1,15 +1,9 @@
 """Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt.
 
-`Steps.gather` calls `Gathers.run` in every attempt that reaches the gather:
-
-1. The first attempt submits the children, records their ids in the task's journal, and suspends the task. If a queue is
-   full, submitting takes several attempts (see `gather_parts.py`).
-2. A later attempt runs the task's code from its start, and so builds the children again. `_match_children` checks that
-   they are the ones that were submitted.
+1. The first attempt submits the children, records their ids, and suspends the task. If a queue is full, submitting
+   takes several attempts (see `gather_parts.py`).
+2. A later attempt builds the children again, and `_match_children` checks that they are the submitted ones.
 3. `_outcomes` reads the children's outcomes. If one has not ended, the task is suspended again.
-
-To suspend the task is to raise the exception from `waits.suspended`, which ends the attempt. The methods are `Work`
-generators, so that they serve both threads and coroutines: `yield Call(…)` has a function called, and gets its result.
 """
 
 from __future__ import annotations
@@ -63,7 +57,7 @@ class Gathers:
         self._journal = journal
         self._waits = waits
         self._now = now
-        self._numbers = numbers  # The Python types to which JSON numbers are decoded.
+        self._numbers = numbers
 
     def run(self, gather: Gather, admit: Admit) -> Work:
         """Return the outcomes of the children, in order. Raises Suspended until all have ended."""
@@ -81,7 +75,6 @@ class Gathers:
     def _submit_children(self, gather: Gather) -> Work:
         """Submit the children and record the gather. If a queue fills up, wait for capacity instead."""
         fingerprint = Fingerprint.of(gather.children)
-        # The parts are the children that earlier attempts submitted before a queue filled up.
         parts = GatherParts(gather.name, self._journal.done)
         if not parts.have_order(fingerprint.ordered):
             raise children_changed(gather.name)
@@ -141,7 +134,6 @@ class Gathers:
                 raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         elif parts.has_part_of(self._task_id):
             # Other tasks fill the queue, and their end does not wake this one.
-            # The pause grows by a second with each attempt.
             pause = min(timedelta(seconds=self._task.attempt), CAPACITY_POLL_MAX)
             raise self._waits.suspended(until=self._now() + pause) from None
 

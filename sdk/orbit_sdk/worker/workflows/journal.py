@@ -1,14 +1,4 @@
-"""Reads and writes the records of a task's steps, waits and gathers.
-
-Orbit stores each record as a named step, and sends all of them to the worker when an attempt starts. `step_codec.py`
-defines their names and formats. `Steps` creates one `Journal` for each attempt.
-
-A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
-a coroutine, and sends back each result.
-
-A *gather* is a wait for child tasks. Each report about a step names an *event*: DONE when the step has a result, or
-BEGUN before a step with `once=True` runs.
-"""
+"""Reads and writes a task's records, which Orbit stores as steps. `step_codec.py` defines their names and formats."""
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -38,14 +28,14 @@ class ReportStep(Protocol):
 
 
 class Journal:
-    """The records that one attempt knows. `done` has their values by name."""
+    """The records that one attempt knows."""
 
     def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
         self.wait_kinds: dict[str, str] = {step["name"]: step["wait"] for step in recorded if step.get("wait")}
         self.is_resuming = bool(self.done)  # Earlier attempts have left records, and this one has added none.
         self._report = report
-        self._numbers = numbers  # The Python types to which JSON numbers are decoded.
+        self._numbers = numbers
 
     def record(self, name: str, result: Any, wait: step_codec.WaitKind | None = None) -> Work:
         """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
@@ -98,7 +88,6 @@ class Journal:
 
 
 def kind_changed(name: str) -> Fail:
-    """Return the error for a name that an earlier attempt used for another kind of step."""
     message = f"an earlier attempt recorded {name!r} as a different kind of step: rename the changed step"
     return Fail(STEP_CHANGED, message)
 

@@ -71,8 +71,7 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        # The name and the declared priority of each App task that became a child. `children.py` adds them, so that
-        # `publish` knows for which children an older release would have left the priority out.
+        # The name and the declared priority of each App task that became a child. An older release left it out.
         self.declared_priorities: set[tuple[str, int | None]] = set()
         self._lock = threading.Lock()
 
@@ -142,7 +141,6 @@ class ChildPublisher:
                 for index, task_id in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
                     task_ids[first + index] = task_id
         except (ApiError, BatchItemError) as error:
-            # These codes say that a queue or the application is full.
             if error.code in full_errors.BY_CODE:
                 raise BacklogFull(full_errors.as_api_error(error), task_ids) from error
             raise
@@ -151,7 +149,7 @@ class ChildPublisher:
     def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:
         """Yield the index and the id of each accepted item, and then raise the first refusal."""
         results = _retry_until_known(partial(self._submit_together, items))
-        if results is None:  # They must be submitted one at a time.
+        if results is None:
             for index, item in enumerate(items):
                 yield index, self.publish(item.key, item.task).task_id
             return
@@ -163,7 +161,7 @@ class ChildPublisher:
                 raise result.error
 
     def _submit_together(self, items: Sequence[BatchItem]) -> Sequence[BatchItemResult] | None:
-        """Submit the items as one batch, and return their results, or None if they must be submitted one at a time."""
+        """Submit the items as one batch, or return None if they must be submitted one at a time."""
         try:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid

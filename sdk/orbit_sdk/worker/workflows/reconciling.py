@@ -1,8 +1,6 @@
 """Defines the answers of a reconcile function, and checks the options that declare one.
 
-A reconcile function finds out whether the work of an interrupted task, or of a step with `once=True`, took effect. It
-returns `Done`, `NotDone` or None. `running/answering.py` calls it, and converts its return value to the `Answer` that
-the worker sends to Orbit.
+A reconcile function finds out whether an interrupted task or once step took effect. `running/answering.py` calls it.
 """
 
 import enum
@@ -40,7 +38,6 @@ class InvalidAnswer(TypeError):
 
 
 def checked_answer(found: object, function: Callable[..., object]) -> Done | NotDone | None:
-    """Return `found`, the return value of the reconcile function, if it is a valid answer. Raises InvalidAnswer."""
     if found is None or isinstance(found, Done | NotDone):
         return found
     while isinstance(function, partial):

@@ -1,16 +1,13 @@
 """Implements `ctx.wait_for` and `ctx.wait_for_any`, so that each wait has the same outcome in every attempt.
 
-Orbit stores a signal among the task's records, which `journal.done` has by name. A wait returns the signal if it is
-there, and otherwise suspends the task. If the wait times out, that is recorded too. Otherwise a late signal would make
-a later attempt take another path through the task's code.
+Orbit stores a signal among the task's records. A wait returns the signal if it is there, and otherwise suspends the
+task. A timeout is recorded too, or a late signal would make a later attempt take another path through the task's code.
 
 A task may wait for the same signal again after a timeout, so each wait needs a name of its own for its records.
 `next_name` chooses one of two kinds:
 
 - The first wait for a single signal is named after that signal. It records only its deadline, if it has one.
 - A repeated wait, or one for several signals, has a numbered name. Its record lists the signals and the deadline.
-
-`wait` is a `Work` generator, which yields whenever Orbit must store a record before the task continues.
 """
 
 from collections import Counter
@@ -29,12 +26,7 @@ from orbit_sdk.worker.workflows.work import Admit, Work
 
 
 class SignalWaits:
-    """The waits for signals of one attempt.
-
-    A wait can be inside a step's function. Its `scope` then identifies that call of the step, and is otherwise None.
-    Waits are numbered separately in each scope. Later attempts skip a recorded step and the waits inside it, so with
-    one series of numbers, the waits after the step would get other names in those attempts.
-    """
+    """The waits for signals of one attempt. A `scope` identifies the call of the step that a wait is in, if any."""
 
     def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
         self._journal = journal
@@ -79,9 +71,8 @@ class SignalWaits:
             return received
 
         until = yield from self._deadline(name, signals, seconds)
-        # The deadline is compared with `woken_at`, the time at which Orbit woke the task, and not with the clock.
-        # An attempt gets the signals only at its start. If it was woken before the deadline, it can lack a signal that
-        # arrived in time. The wait therefore times out only in an attempt that was woken after the deadline.
+        # An attempt gets the signals only at its start, so one that was woken before the deadline can lack a signal
+        # that arrived in time. The deadline is therefore compared with `woken_at`, and not with the clock.
         if until is None or self._waits.woken_at < until:
             admit()
             if len(signals) > 1:
@@ -117,9 +108,8 @@ class SignalWaits:
     def refusal(self) -> Fail | None:
         """The error that fails the task if Orbit cannot watch all the signals of its waits for any of several.
 
-        Concurrent branches of a task can together wait for more than the WAIT_SIGNALS_MAX signals that Orbit watches.
-        If a wait for one signal is left out, it is merely delayed until another wait has ended. But a wait for any of
-        several could hang, because the signal that is left out may be the only one that ever arrives.
+        Branches can together wait for more than the WAIT_SIGNALS_MAX signals that Orbit watches. A wait for one signal
+        is then merely delayed, but a wait for any of several could hang, if only the omitted signal ever arrives.
         """
         # `pending` is the wait that the attempt reports to Orbit, so it lists the signals that will be watched.
         if self._alternatives.issubset(self._waits.pending.get("signals", ())):

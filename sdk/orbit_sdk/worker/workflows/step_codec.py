@@ -1,12 +1,7 @@
 """Defines the names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
 
-Orbit stores a task's progress as named JSON values, which it calls steps. The SDK uses them for its own records too.
-A *gather* submits child tasks and waits for them, and a *try* is one call of a step's function.
-
-This module has the formats of the SDK's records, then tests that tell them from the results of real steps, and then the
-records' names. A name that contains a step's name uses a `digest` of it, so that its length is fixed.
-
-The record of a `ctx.gather` has the *fingerprint*, a digest of its children, after the task id in `parent`.
+A name that contains a step's name uses a `digest` of it, so that its length is fixed. The record of a gather has its
+fingerprint after the task id in `parent`.
 
 The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
 """
@@ -114,10 +109,7 @@ def is_gather_without_fingerprint(value: object) -> bool:
 
 
 def needs_result_marker(result: object) -> bool:
-    """Whether a later attempt could take this result of a step for the record of a wait.
-
-    Such a result gets a second record, the *marker*, whose name comes from `result_marker_name`.
-    """
+    """Whether a later attempt could take this result of a step for the record of a wait."""
     return _has_members(result, "until") or is_gather(result)
 
 
@@ -150,7 +142,7 @@ def try_name(task_id: str, step: str, number: int) -> str:
 
 
 def gather_name(number: int, scope: str | None = None) -> str:
-    """Return the default name of a gather. `gather_names.py` says what a scope is."""
+    """Return the default name of a gather."""
     return f"gather {number}{_in_scope(scope)}"
 
 
@@ -194,10 +186,7 @@ def exception_name(step: str, number: int) -> str:
 
 
 def release_name(exception: str) -> str:
-    """Name the record which cancels that of a caught exception, because the task failed with it after all.
-
-    A retry then runs the step again, instead of raising the recorded exception.
-    """
+    """Name the record which cancels that of a caught exception, so that a retry runs the step again."""
     return f"{exception}:released"
 
 

@@ -1,10 +1,7 @@
 """Checks the limits on the number and the size of a task's steps in advance.
 
-Orbit must not refuse the record of work that has already taken effect. So a *gather* (a call of `ctx.gather`) checks
-the limits before it submits its children, and an atomic step checks them before it commits.
-
-`done` has the values of the task's records by name. Besides steps, these are waits, gathers, copies of the outcomes of
-a gather's children, and received signals. A gather is recorded as a wait that has the member `children`.
+Orbit must not refuse the record of work that has already taken effect. So a gather checks the limits before it submits
+its children, and an atomic step checks them before it commits.
 """
 
 from collections.abc import Mapping

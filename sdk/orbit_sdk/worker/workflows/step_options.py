@@ -74,7 +74,6 @@ def refuse_options(name: str, kwargs: Mapping[str, object]) -> None:
 
 
 def not_callable(name: str, given: object) -> TypeError:
-    """Return the error for a step whose function is not callable, with a hint about the likely mistake."""
     if hasattr(given, "enqueue"):
         kind, hint = "a task", "pass its .enqueue to start it, or use gather([context.child(...)]) to wait for it"
     else:

@@ -1,10 +1,7 @@
 """Records the reconcile function of a once step with the step's arguments, so that any worker can call it.
 
-A *once step* has `once=True`, and reports BEGUN to Orbit before it runs. If it is interrupted, its *reconcile function*
-finds out whether it took effect, and returns `Done` or `NotDone`.
-
-That function needs the step's arguments. Without the record, a worker would have to run the task again up to the step,
-which would repeat the code before it, and could compute other arguments.
+Without the record, a worker would have to run the task again up to the step, which would repeat the code before it, and
+could compute other arguments.
 """
 
 import inspect
@@ -51,7 +48,6 @@ def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
         raise ConfigError(f"on this worker, {path} is not {RULE}")
     bound = signature_of(function).bind(*call["args"], **call["kwargs"])
     annotations = annotations_of(function)
-    # The arguments were stored as JSON. `restored` converts each one according to its parameter's annotation.
     bound.arguments.update({name: restored(value, annotations[name]) for name, value in bound.arguments.items()})
     return partial(function, *bound.args, **bound.kwargs)
 

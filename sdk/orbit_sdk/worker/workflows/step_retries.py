@@ -1,4 +1,4 @@
-"""Gives a step its own tries and backoff. A *try* is one call of the step's function.
+"""Gives a step its own tries and backoff.
 
 When a try fails, `Tries.failed` records that, and ends the attempt with `Suspended`: a wait until the backoff is over.
 Orbit shows the error as for a retry, but uses none of the task's attempts. The next attempt counts the recorded
@@ -91,10 +91,7 @@ class Tries:
         return isinstance(error, BaseExceptionGroup) and any(map(self.is_final, error.exceptions))
 
     def failed(self, step: str, error: Exception, retry: StepRetry) -> Work:
-        """Count a failed try. Raises Suspended if another one follows, and returns if the error is final.
-
-        This is a `Work` generator, which yields while Orbit stores the record.
-        """
+        """Count a failed try. Raises Suspended if another one follows, and returns if the error is final."""
         record_name, tries = self._current_try(step, retry.ctx.task.task_id)
         due_at = self._now() + retry.backoff(error, tries)
         # The error may come from a nested step that has used up its own tries. Retrying the outer step would repeat
@@ -116,8 +113,7 @@ class Tries:
     def _current_try(self, step: str, task_id: str) -> tuple[str, int]:
         """Return the name of this try's record, and the try's number.
 
-        The two numbers can differ. Suppose that a step has used up its three tries, and the task catches the error and
-        calls the step again. That call is try 1 again, but its record is the fourth.
+        The two numbers differ if the task calls a step again after it has used up its tries, which starts at try 1.
         """
         record_number = 1
         try_number = 1

@@ -1,21 +1,10 @@
 """Records the steps of a running task, so that no later attempt repeats them.
 
-Every attempt runs the task's code from its start. `Context` calls `Steps` for `ctx.step`, `ctx.sleep`, `ctx.wait_for`
-and `ctx.gather`. If an earlier attempt has recorded an operation's outcome, that outcome is returned at once. Otherwise
-the operation runs and is recorded. Start with `Steps.step`.
+If an earlier attempt has recorded an operation's outcome, that outcome is returned at once. Otherwise the operation
+runs and is recorded. Start with `Steps.step`.
 
-An operation that must wait ends the attempt with the exception `Suspended`, so that the task occupies no worker
-meanwhile. Three other things end an attempt in the same way:
-
-- a *backoff*, the wait before the next try of a failed step;
-- a *snooze*, a wait that the task's code raises itself;
-- a *hand-back*, with which a draining worker stops between two steps, so that another worker continues the task.
-
-A handler can run steps concurrently, in threads or asyncio tasks that it starts. These are its *branches*. When one
-branch ends the attempt, the other branches must not begin anything new (see `raise_if_handed_back`).
-
-Each operation is written once, as a `Work` generator that yields what it waits for: a report to Orbit (a future) or a
-function call. `perform` waits for either in a thread, and `aperform` in a coroutine.
+A backoff, a snooze and a hand-back suspend the task as a wait does. When one branch ends the attempt in these ways, the
+others must not begin anything new (see `raise_if_handed_back`).
 """
 
 from __future__ import annotations
@@ -88,13 +77,7 @@ class _StepCall(NamedTuple):
 
 
 class Steps:
-    """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them.
-
-    Once `should_hand_back` returns true, the attempt ends before its next step, and another worker continues the task.
-
-    A *once step* has `once=True`, and must not run twice. It is *open* from its report BEGUN until its report DONE or
-    UNDONE. If the attempt ends while it is open, nobody knows whether it took effect, so the task becomes UNKNOWN.
-    """
+    """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them."""
 
     def __init__(
         self,
@@ -114,12 +97,12 @@ class Steps:
         self.branch_children = BranchChildren(self._journal)
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
-        self.done = self._journal.done  # the values of the task's records, by name
+        self.done = self._journal.done
         self._report = report
         self.in_coroutine = in_coroutine
         # Whether middleware has opened a transaction around an async task, in a thread that the task cannot see.
         self.has_outer_transaction = False
-        self._numbers = numbers  # The Python types to which JSON numbers are decoded.
+        self._numbers = numbers
         # What the task waits for, once it is suspended. `Context` reads it to notice a task that caught `Suspended`.
         self.wait = self._waits.pending
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
@@ -206,9 +189,8 @@ class Steps:
     def fail(self, error: BaseException) -> Work:
         """Return the exception to report for an attempt that `error` ends. `Context` calls this after the handler.
 
-        If a step's recorded exception has led to the error, that record is *released*: it is canceled, so that a retry
-        runs the step again. But if the exception was rebuilt with data missing, the task may have failed only for that
-        reason. It has then *diverged* from the earlier attempt, and fails with STEP_CHANGED.
+        If a step's recorded exception has led to the error, that record is released, so that a retry runs the step
+        again. A task that has diverged (see `caught_exceptions.py`) fails with STEP_CHANGED instead.
         """
         if isinstance(error, Suspended):
             return (yield from self._suspend(error))
@@ -240,7 +222,6 @@ class Steps:
         return snooze or self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
-        """Take a name like `use`, for an operation that is not allowed inside a once step. Raises ConfigError."""
         self.use(name)
         if self._is_inside_once_step():
             raise ConfigError(
@@ -394,12 +375,9 @@ class Steps:
     def raise_if_handed_back(self) -> None:
         """Raise the exception that ends the attempt again, if a hand-back, a backoff or a step's snooze has begun.
 
-        Each operation calls this first. Otherwise a `finally` block, another branch, or code that has caught the
-        exception could still run steps. For example, a cleanup step would be recorded although the task has only
-        paused.
-
-        A backoff or a snooze is not raised inside a once step. That step may be in another branch, and interrupting it
-        would make the task UNKNOWN.
+        Each operation calls this first. Otherwise a `finally` block or another branch could record a cleanup step
+        although the task has only paused. A backoff or a snooze is not raised inside a once step, because interrupting
+        that would make the task UNKNOWN.
         """
         backoff = self.tries.backoff
         if backoff is not None and not self._is_inside_once_step():
@@ -411,7 +389,6 @@ class Steps:
             raise snooze
 
     def _call(self, name: str, call: _StepCall) -> Work:
-        """Call a step's function, with the step as `current`."""
         reset_token = _current_step.set((self, name))
         try:
             with call.check.inherited(), workflow_calls.in_step(name):
@@ -497,7 +474,6 @@ class Steps:
         """Return the first signal's name and payload, or None after the timeout. See `Context.wait_for_any`."""
         self.raise_if_handed_back()
         step = self.current
-        # Waits are numbered separately within each call of a step, which `scope` identifies.
         scope = None if step is None else f"call {self._calls[step]} of {step}"
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)

@@ -1,10 +1,6 @@
 """Suspends a task until a deadline, a signal or the end of its children.
 
-A waiting task occupies no worker. Its attempt ends with the exception `Suspended`, which tells Orbit what to wait for,
-and a later attempt runs the task from its start. Deadlines are recorded, so that every attempt sees the same ones.
-
-`journal.done` has the task's records by name. `sleep` and `deadline` are `Work` generators, so that they serve both
-threads and coroutines: they yield to have a record stored or a function called.
+Deadlines are recorded, so that every attempt sees the same ones.
 """
 
 from __future__ import annotations
@@ -60,8 +56,7 @@ class Waits:
     ) -> Suspended:
         """Add to what the task waits for, and return the exception that ends the attempt.
 
-        Several concurrent branches of a handler may wait. Their waits are merged into one, which ends with the first of
-        them.
+        The waits of several branches are merged into one, which ends with the first of them.
         """
         if until is not None:
             pending_until = parse_instant(self.pending["until"]) if "until" in self.pending else until

@@ -1,7 +1,5 @@
 """Defines `Work`, a type of generator that lets blocking and async tasks share the code for workflows.
 
-Running a step, waiting for a signal and gathering the results of child tasks are each written as one such generator.
-
 The generator does no I/O itself. It yields a future, which resolves when Orbit has committed a record, or a `Call`. Its
 driver waits for the future or makes the call (see `perform` and `aperform`), and sends back the result.
 """
@@ -29,14 +27,12 @@ Admit = Callable[[], None]  # Work calls this before it begins something new. It
 
 
 def perform(action: Future[Any] | Call) -> Any:
-    """Carry out what a `Work` generator has yielded, in this thread, and return the result."""
     if isinstance(action, Future):
         return action.result()
     return action.function(*action.args, **action.kwargs)
 
 
 async def aperform(action: Future[Any] | Call) -> Any:
-    """Carry out what a `Work` generator has yielded, without blocking the event loop, and return the result."""
     if isinstance(action, Future):
         return await _acknowledged(action)
     if action.blocks:

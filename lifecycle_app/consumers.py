@@ -1,9 +1,4 @@
-"""The WebSocket endpoint of storage nodes, `/v1/nodes/connect`: each binary message holds whole frames.
-
-A *storage node* is a machine that downloads and keeps the files. `NodeConnection` speaks the protocol. This module
-authenticates the handshake and moves the bytes. The *gateway* tracks this process's connections and limits their
-number.
-"""
+"""The WebSocket endpoint of storage nodes, `/v1/nodes/connect`: each binary message holds whole frames."""
 
 import asyncio
 import contextlib
@@ -53,7 +48,7 @@ class _Refused(Exception):
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
-    """The ASGI application. It authenticates one storage node, and passes its messages to a `NodeConnection`."""
+    """Authenticates one storage node, and passes its messages to a `NodeConnection`."""
     await receive()  # websocket.connect
     transport = WebSocketTransport(scope, send)
     try:
@@ -61,7 +56,6 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
         if gateway is None:  # This process does not serve storage nodes, or is starting or stopping.
             raise _Refused(CloseReason.TRY_LATER)
         principal = await _principal(gateway, scope)
-        # With `whole_messages`, a frame that is split across two messages is an error.
         connection = NodeConnection(gateway, transport, principal=principal, whole_messages=True)
         if not gateway.admit(connection):
             await asyncio.sleep(limits.REFUSAL_SECONDS)  # otherwise a rejected client would reconnect immediately
@@ -96,9 +90,8 @@ async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
     if not (token := handshakes.bearer_token(scope)):
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
-        # The pool gives each `key` a share of its threads. Authenticated work uses its application's id as the key.
-        # The tuple can never equal such an id. With the bare token as the key, a client could send an application's id
-        # as its token, and use up that application's share.
+        # The pool gives each key a share of its threads. With the bare token as the key, a client could send an
+        # application's id as its token, and use up that application's share.
         return await gateway.pool.run(partial(storage_nodes.authenticate_node, token), key=("token", token))
     except Unauthenticated:
         raise _Refused(CloseReason.UNAUTHENTICATED) from None

@@ -1,7 +1,4 @@
-"""Builds the evidence of an intent: a JSON array of what was learned, in order, for the operator who decides.
-
-An *intent* is the record of a download's submission to the *upstream*, an external service. A *storage node* is a
-machine that downloads and keeps the files. The array has these kinds of entries:
+"""Builds the evidence of an intent: a JSON array of entries, each with `kind`, `at` and further facts.
 
 SUBMIT       the submit call: request, duration, response excerpt, error
 RECOVERED    the owning process died or failed before it recorded the outcome
@@ -34,7 +31,6 @@ _KEPT = {Kind.LOOKUP: EVIDENCE_LOOKUPS_MAX, Kind.REPORT: EVIDENCE_REPORTS_MAX, K
 
 
 def with_entry(evidence: str | None, kind: Kind, at_us: int, facts: Facts) -> str:
-    """The evidence with one more entry, as JSON text."""
     entries = [*entries_of(evidence), {"kind": kind, "at": format_rfc3339(at_us), **facts}]
     if kind in _KEPT:
         of_kind = [entry for entry in entries if entry["kind"] == kind]

@@ -1,11 +1,4 @@
-"""Fixed limits of the lifecycle app, which submits downloads and tracks them. Each name includes its unit.
-
-What an operator may tune (`ORBIT_UPSTREAM_TIMEOUT_MS`, `ORBIT_RETAIN_REPORTS`) is a setting.
-
-A *gid* is the integer that identifies a download. A *storage node* is a machine that downloads and keeps the files. An
-*Orbit node* is a server. The *upstream* is the external service that downloads are submitted to. An *intent* is the
-record of a submission. A storage node receives *commands*, and sends *reports* on its downloads.
-"""
+"""Fixed limits of the lifecycle app. What an operator may tune is a setting instead."""
 
 from collections.abc import Iterator, Sequence
 
@@ -45,7 +38,7 @@ QUANTITY_MAX = 2**53 - 1  # of the usage that one submission adds; JavaScript's 
 # -- Database
 ROWS_PER_STATEMENT = 500
 
-# -- Evidence: how many reports and upstream lookups an intent keeps for the operator who must decide its outcome
+# -- Evidence that one intent keeps
 EVIDENCE_REPORTS_MAX = 20
 EVIDENCE_LOOKUPS_MAX = 5
 
@@ -65,7 +58,7 @@ OFFLINE_SECONDS = 60  # after this, a disconnected storage node with unfinished 
 UNSENT_BYTES_MAX = 4 * KIB * KIB
 UNSENT_SECONDS_MAX = 5
 
-# -- Notifications to a webhook about changes of a download's status
+# -- Notifications
 NOTIFY_BATCH = 50
 NOTIFY_TIMEOUT_MS = 5_000
 NOTIFY_BACKOFF_MS_MIN, NOTIFY_BACKOFF_MS_MAX = 1_000, 300_000

@@ -1,11 +1,7 @@
-"""Runs the periodic work of the lifecycle app, which submits downloads to an external service.
+"""Runs the lifecycle's periodic work: heartbeats, recovery and notifications.
 
-A process can die while it submits a download. So every process that may submit one has an identity, its `Owner`, and
-records a heartbeat. It also runs the *recovery*, which resolves the submissions of owners that have died.
-
-A server runs both in `LifecycleMaintenance`. With the role `nodes` or `maintenance`, it also sends notifications. With
-`maintenance`, it also records servers as stopped when they have long had no heartbeat. A plain WSGI process has no such
-object, so `current_owner` starts its heartbeat and recovery at the first submission.
+Every process that may submit a download needs a heartbeat and the recovery. A server runs them in
+`LifecycleMaintenance`. In a plain WSGI process, `current_owner` starts them at the first submission.
 """
 
 import threading
@@ -57,19 +53,14 @@ def current_owner() -> Owner:
 
 
 def _beat_and_sweep(owner: Owner) -> None:
-    owns_name = ownership.beat(owner, roles="api")  # False if a newer process has taken this one's name
+    owns_name = ownership.beat(owner, roles="api")
     if not owns_name:
-        telemetry.fenced(owner.node_id)  # This only logs it.
+        telemetry.fenced(owner.node_id)
     recovery.sweep(owner)
 
 
 class LifecycleMaintenance:
-    """The periodic loops of a server. Call `recover_first()` once, then `start()`.
-
-    The result of the startup recovery is recorded in `order`. Until the recovery has succeeded, no command is sent to
-    the *storage nodes*, the machines that download. `load` tells the loops whether the server is overloaded.
-    `count_workers` returns the number of worker connections, which the heartbeat records.
-    """
+    """The periodic loops of a server. Call `recover_first()` once, then `start()`."""
 
     def __init__(
         self,
@@ -159,7 +150,6 @@ class LifecycleMaintenance:
             telemetry.loop_failed("recovery", again)
 
     def _beat(self, state: NodeState = NodeState.SERVING) -> None:
-        """Records a heartbeat, and notes for `problem` whether the database refuses it or is slow to commit it."""
         workers = self._count_workers()
         if self._uncommitted_since is None:
             self._uncommitted_since = time.monotonic()
@@ -179,11 +169,9 @@ class LifecycleMaintenance:
             self._beat_failed(error)
 
     def _beat_failed(self, error: Exception) -> None:
-        """Logs a failed heartbeat, and notes for `problem` whether the database has refused to write it."""
         if is_lost(error) and not self._is_commit_overdue():
-            # A lost connection does not count as a slow commit. `/readyz` notices the outage by its own query, and
-            # succeeds as soon as it ends. A slow commit would keep the server unready until its next heartbeat. But a
-            # commit that is overdue already stays so, until a heartbeat succeeds.
+            # `/readyz` notices a lost connection by its own query. Counting it as a slow commit would keep the server
+            # unready after the outage, until its next heartbeat.
             self._uncommitted_since = None
         code = error_code(error)
         is_transient = is_lost(error) or code in ROLLED_BACK_CODES

@@ -1,9 +1,4 @@
-"""Starts and stops the lifecycle app's part of a server process. The app submits downloads and tracks them.
-
-The part first runs the *startup recovery*, which resolves the submissions that crashed servers left open. A server with
-the role `nodes` then accepts connections from *storage nodes*, the machines that download and keep the files. Last, the
-periodic work begins. `startup.py` enforces this order. All code here runs on the event loop.
-"""
+"""Starts and stops the lifecycle app's part of a server process, in the order that `startup.py` enforces."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -19,12 +14,10 @@ from tasks_app.runtime.overload import UNLOADED, Load
 
 
 class LifecyclePart:
-    """The lifecycle app's share of a server process, which the server starts and stops with its other parts.
+    """The lifecycle app's part of a server process. It runs on the event loop.
 
-    `node_address` is the host and port where storage nodes connect over TCP, or None for WebSocket only. With
-    `shares_address`, other processes of this server listen there too. `connections_max` lowers the limit on connections
-    of storage nodes. `count_workers` returns the number of worker connections, which the heartbeat records.
-    `load` tells the background threads whether the server is overloaded.
+    `node_address` is where storage nodes connect over TCP, or None for WebSocket only. With `shares_address`, other
+    processes of this server listen there too.
     """
 
     name = "lifecycle"
@@ -57,12 +50,10 @@ class LifecyclePart:
 
         Raises OSError if the TCP address cannot be bound.
         """
-        # The API's views submit downloads under this identity.
         set_owner(self.owner)
-        self.order.bound()  # The first step of the order: the process is set up, so recovery may run.
-        # `/readyz` fails until recovery has succeeded.
+        self.order.bound()
         readiness.register("lifecycle recovery", self.order.problem)
-        # It also fails while the database does not commit changes. The heartbeat, a regular write, tests that.
+        # The heartbeat is a regular write, so it shows whether the database commits changes.
         readiness.register("changes", self._maintenance.problem)
         await asyncio.to_thread(self._maintenance.recover_first)
         if self.gateway is not None:

@@ -1,11 +1,6 @@
 """Enforces the order in which a process starts: recovery before connections, connections before deliveries.
 
-    set up -> recovery -> accept connections of storage nodes -> deliver commands to them
-
-An *operation intent* is the record of a download. *Recovery* resolves the intents that crashed processes left open.
-A *storage node* is a machine that downloads and keeps the files. To *dispatch* is to deliver commands to such nodes.
-
-If recovery fails, storage nodes may connect, but nothing is dispatched until a later run succeeds. `/readyz` says so.
+If recovery fails, storage nodes may connect, but get no commands until a later run succeeds. `/readyz` says so.
 """
 
 from enum import IntEnum
@@ -31,7 +26,6 @@ class StartOrder:
         self.is_recovered = False
 
     def bound(self) -> None:
-        """Records that the process is set up, so that recovery may run."""
         self._advance(Step.NEW, Step.BOUND)
 
     def recovery_ended(self, error: str | None) -> None:
@@ -42,7 +36,6 @@ class StartOrder:
         self.is_recovered = self.is_recovered or error is None
 
     def connections_begin(self) -> None:
-        """Storage nodes may connect from now on, whether recovery succeeded or not."""
         self._advance(Step.RECOVERY_TRIED, Step.CONNECTING)
 
     @property

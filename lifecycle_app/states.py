@@ -1,10 +1,6 @@
-"""States of an operation intent, their groups, and the table of allowed transitions.
+"""States of an intent, their groups, and the table of allowed transitions.
 
 Only `domain/transitions.py` changes an intent's state; nobody else spells a state as a string.
-
-An *intent* records a download's submission to the *upstream*, an external service. A *storage node* is a machine that
-downloads and keeps the files. A *generation* is one life of a download, from creation to deletion. To *reconcile* is an
-operator's decision about an intent, and to *meter* is to count usage.
 """
 
 from django.db import models
@@ -12,12 +8,6 @@ from django.utils.translation import gettext_lazy as _
 
 
 class IntentState(models.TextChoices):
-    """The states of an intent.
-
-    To create a download, a server process reserves the intent and prepares the submission. It then commits SUBMITTING,
-    calls the upstream once, and stores the outcome.
-    """
-
     RESERVED = "RESERVED", _("Reserved")  # The upstream has not been asked to accept the download yet.
     SUBMITTING = "SUBMITTING", _("Submitting")  # The call may have been made, and has no outcome yet.
     SUBMITTED = "SUBMITTED", _("Submitted")  # The upstream has accepted it, or an operator has said so.
@@ -37,13 +27,12 @@ TRANSITIONS: dict[IntentState, frozenset[IntentState]] = {
     S.DELETED: frozenset({S.RESERVED}),
 }
 
-# In these states, Orbit does not know that the upstream has accepted the download. So no usage is metered, and nothing
-# is sent to a storage node. If it turns out that the upstream does not have the download, the intent is *released*: its
-# generation is removed. That is why TRANSITIONS has no state for this outcome.
+# In these states, no usage is metered and nothing is sent to a storage node. The intent can also be released, which
+# removes its generation, so TRANSITIONS has no state for that outcome.
 NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the process that made the call may still report its outcome
 DELETING = frozenset({S.DELETE_PENDING, S.DELETED})  # carry a delete_operation_id
-HAS_TASK = frozenset(set(S) - {S.DELETED})  # have a `LifecycleTask`, the download as callers see it
+HAS_TASK = frozenset(set(S) - {S.DELETED})  # have a row
 
 
 class StorageProtocol(models.TextChoices):
@@ -81,7 +70,6 @@ class Decision(models.TextChoices):
     REASSIGN = "REASSIGN", _("Reassign storage node")
 
 
-# The decisions that each state allows.
 DECISIONS: dict[IntentState, frozenset[Decision]] = {
     S.RESERVED: frozenset(),
     S.SUBMITTING: frozenset(),

@@ -1,7 +1,4 @@
-"""The statuses that users see for the downloads that the lifecycle app tracks, with Chinese and English texts.
-
-The app submits each download to an external service, and a *storage node* then fetches and compresses the files.
-"""
+"""The statuses that users see for a download, with Chinese and English texts."""
 
 from enum import IntEnum, StrEnum
 from typing import Final
@@ -21,8 +18,7 @@ class DisplayStatus(StrEnum):
 
 D = DisplayStatus
 
-# A download that was never submitted is *released*: its record is removed. No record is left to show this status, so
-# it appears only in the notification about the release.
+# A release leaves no row, so this status appears only in a notification.
 RELEASED: Final = "RELEASED"
 
 TEXTS: Final[dict[str, dict[str, str]]] = {
@@ -39,7 +35,7 @@ TEXTS: Final[dict[str, dict[str, str]]] = {
 
 
 class NodeStatus(IntEnum):
-    """The codes with which storage nodes, the machines that download, report progress. Never renumber them."""
+    """The codes with which storage nodes report progress. Never renumber them."""
 
     DOWNLOADING = 1
     WAITING_COMPRESSION = 2

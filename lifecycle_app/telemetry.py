@@ -1,7 +1,4 @@
-"""Log events and metrics of the lifecycle app, which submits downloads and tracks them.
-
-The *upstream* is the service that downloads are submitted to, and an *intent* is the record of a submission. In this
-module, a *node* is a storage node, a machine that keeps the files. Only in `fenced` is it an Orbit server.
+"""Log events and metrics of the lifecycle app.
 
 Labels come from closed sets. Of the text that a storage node sends, only its validated name is logged.
 """
@@ -54,7 +51,6 @@ def legacy_message_ignored(name: str | None, code: int) -> None:
 
 
 def intents_recovered(*, unknown: int, released: int) -> None:
-    """Counts the intents of crashed servers that a recovery has made UNKNOWN, or has removed as never submitted."""
     if unknown or released:
         RECOVERED.labels(result="UNKNOWN").inc(unknown)
         RECOVERED.labels(result="RELEASED").inc(released)
@@ -62,7 +58,7 @@ def intents_recovered(*, unknown: int, released: int) -> None:
 
 
 def recovery_failed(error: str) -> None:
-    if should_log("lifecycle recovery"):  # limits how often the same line is repeated
+    if should_log("lifecycle recovery"):
         logger.error("recovery failed: nothing is sent to storage nodes until it succeeds", extra={"error": error})
 
 
@@ -77,5 +73,4 @@ def loop_failed(name: str, error: Exception) -> None:
 
 
 def fenced(node_id: str) -> None:
-    """Logs that a newer process has taken this server's name."""
     logger.error("another process is using this node's name", extra={"node_id": node_id})

@@ -1,9 +1,4 @@
-"""Admin actions that reconcile an operation intent.
-
-A *gid* is the integer that identifies a download. Its *intent* is the authoritative record, and `intent.task` is the
-download that callers see, or None after its deletion. The *upstream* is the external service that downloads are
-submitted to. To *reconcile* an intent is to decide an outcome that Orbit could not determine.
-"""
+"""Admin actions that reconcile an intent."""
 
 from typing import Any
 
@@ -23,8 +18,7 @@ from tasks_app.domain.operators.rights import Operator
 class DecisionForm(ReasonForm):
     """The confirmation form of one decision. `_action` makes a subclass that sets `decision` and `check`.
 
-    `check` is a statement that the operator must tick, or empty if the decision changes nothing. The field `reason` and
-    the attribute `target`, which is the intent, are inherited.
+    `check` is a statement that the operator must tick, or empty if the decision changes nothing.
     """
 
     field_order = ("checked", "reason")
@@ -35,7 +29,6 @@ class DecisionForm(ReasonForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # The page shows this warning if the last lookup at the upstream does not support the decision.
         self.caution = None if self.target is None else caution(self.decision, entries_of(self.target.evidence))
         if self.check:
             self.fields["checked"].label = str(self.check)
@@ -50,12 +43,10 @@ def node_name(intent: OperationIntent) -> str:
 def _action(
     decision: Decision, effect: StrOrPromise, *, check: StrOrPromise = "", is_dangerous: bool = False
 ) -> AdminAction:
-    """Builds the admin action for a decision. `effect` explains it, and the operator must confirm `check`."""
 
     def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
         node_id = None if intent.task is None else intent.task.storage_node_id
-        # The decision is refused if the intent has changed since this request read it. In a `Verdict`, "" stands for
-        # no storage node, because None would skip the check of the node.
+        # "" stands for no storage node, because None would skip the check of the node.
         verdict = Verdict(
             intent.namespace_id,
             intent.gid,
@@ -69,7 +60,6 @@ def _action(
         if looked_up is None:  # Only LOOKUP returns a result.
             is_deleted = not OperationIntent.objects.filter(pk=intent.pk).exists()
             return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_deleted=is_deleted)
-        # A deleted gid can be submitted again with a new operation id, so the upstream's record may be another one.
         if looked_up.is_other_generation(intent.operation_id):
             return Outcome(_("The upstream service has this gid, but from a different operation."))
         if looked_up.found:
@@ -84,7 +74,7 @@ def _action(
         run=run,
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
         applies_to=lambda intent: decision in DECISIONS[IntentState(intent.state)],
-        # The action is also refused if this text has changed since the operator opened the form.
+        # The action is refused if this text has changed since the operator opened the form.
         seen=lambda intent: f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}",
         is_seen_readable=True,
         is_dangerous=is_dangerous,

@@ -1,7 +1,4 @@
-"""The admin action that retries a failed deletion.
-
-A deletion has failed if the storage node, the machine that keeps a download's files, reported an error for it.
-"""
+"""The admin action that retries a deletion for which the storage node has reported an error."""
 
 from django.utils.translation import gettext_lazy as _
 

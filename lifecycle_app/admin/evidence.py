@@ -1,9 +1,4 @@
-"""Formats an intent's evidence for display, and warns about decisions that contradict it.
-
-An intent is the record of a download, which an integer, the *gid*, identifies. The *upstream* is the external service
-that downloads are submitted to. If the outcome of a submission is unknown, an operator decides it from the intent's
-*evidence*: a list of entries, each a dict with `kind`, `at` and further *facts*.
-"""
+"""Formats an intent's evidence for display, and warns about decisions that contradict it."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -47,7 +42,6 @@ _FACTS: dict[str, StrOrPromise] = {
 }
 _PAYLOAD_FACTS = ("answer", "error")  # the text that the upstream or a storage node sent
 _VALUES: dict[tuple[str, object], StrOrPromise] = {
-    # (fact, value) -> the text that is shown for the value
     ("found", True): _("Yes"),
     ("found", False): _("No"),
     ("names_operation", False): _("No. The report may refer to an earlier operation for this gid."),
@@ -63,23 +57,19 @@ _VALUES: dict[tuple[str, object], StrOrPromise] = {
 
 
 class EvidenceLine(NamedTuple):
-    """One entry of the evidence. `at` is in the site's time zone, without fractions of a second."""
-
     at: str
     title: StrOrPromise
     facts: list[tuple[StrOrPromise, StrOrPromise]]
 
 
 def line(entry: Entry, *, may_read_payload: bool) -> EvidenceLine:
-    """Formats one entry. Without `may_read_payload`, text from the upstream or a storage node is hidden."""
     if not may_read_payload:
         entry = {name: HIDDEN if name in _PAYLOAD_FACTS else value for name, value in entry.items()}
     kind: str = entry["kind"]
     facts: list[tuple[StrOrPromise, StrOrPromise]] = [
         (_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry
     ]
-    # The status is shown after the request, or else first. In a REPORT it is a storage node's status code, and in other
-    # entries it is an HTTP status.
+    # In a REPORT, the status is a storage node's code. In other entries it is an HTTP status.
     status_index = 1 if "request" in entry else 0
     if "status" in entry and kind == Kind.REPORT:
         facts.insert(status_index, (_("Reported status"), status_label(DISPLAY_STATUSES[NodeStatus(entry["status"])])))

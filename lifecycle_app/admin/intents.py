@@ -1,9 +1,4 @@
-"""Admin pages that list operation intents and show the evidence for reconciling them.
-
-An *intent* is the authoritative record of a download. `intent.task` is the download that callers see, or None after its
-deletion. Orbit submits each download to an external service, the *upstream*. An intent is UNKNOWN if Orbit cannot tell
-whether the upstream accepted it. An operator must then decide, and the *evidence* lists what is known.
-"""
+"""Admin pages that list intents and show the evidence for reconciling them."""
 
 from typing import Any
 
@@ -31,7 +26,6 @@ from tasks_app.admin.dashboard import index
 from tasks_app.admin.display import columns
 from tasks_app.domain.operators.rights import Operator, Right
 
-# A tile on the admin home page counts the UNKNOWN intents, and the menu shows the same count as a badge.
 index.add_tile(
     "intents",
     _("Operations with an unknown outcome"),
@@ -42,8 +36,7 @@ index.add_tile(
     is_optional=True,
 )
 unknown_badge = index.badge_of("intents")
-# The admin translates the domain's error messages when it shows them. This tuple only makes `makemessages` find them,
-# so each must match the domain's wording exactly.
+# This tuple only makes `makemessages` find the domain's error messages, so each must match its wording exactly.
 REFUSALS = (
     gettext_noop("no such operation"),
     gettext_noop("no other storage node of the namespace is connected"),
@@ -59,7 +52,6 @@ def state_badge(intent: OperationIntent) -> str:
 
 
 def _lists_all(request: HttpRequest) -> bool:
-    """Whether the default of `WaitingFilter` is off, because the operator searches, or chose all or a state."""
     is_search = bool(request.GET.get("q", "").strip())
     return is_search or request.GET.get(WaitingFilter.parameter_name) == "all" or "state__exact" in request.GET
 
@@ -109,12 +101,11 @@ class OperationIntentAdmin(OrbitModelAdmin):
     search_fields = ("=gid", "=operation_id", "=task__requester", "=task__name")
     unindexed_search = ("=task__name",)
     search_help_text = _("Search by exact gid, operation ID, requester or name.")
-    # These fields are shown only to operators who may read payloads.
     payload_fields = ("evidence", "tombstone")
     object_actions = (RETRY_DELETION, *DECISION_ACTIONS)
     panel_template = "admin/lifecycle_app/operationintent/panel.html"
     list_before_template = "admin/lifecycle_app/operationintent/tabs.html"
-    # The list is sorted and paged by this column. It follows creation time, so an update does not move an intent.
+    # This column follows creation time, so an update does not move an intent in the list.
     keyset = "operation_id"
     is_oldest_first = True
 
@@ -151,7 +142,6 @@ class OperationIntentAdmin(OrbitModelAdmin):
         return node_name(intent)
 
     def panel(self, target: OperationIntent, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, which the intent's page shows."""
         # An operator who decides about the intent needs all of the evidence.
         may_read = operator.may(Right.READ_PAYLOAD) or operator.may(LifecycleRight.RECONCILE)
         entries = entries_of(target.evidence)

@@ -1,8 +1,4 @@
-"""Read-only admin pages for downloads, storage nodes, usage and related records.
-
-A *gid* is the integer that identifies a download. A *storage node* is a machine that downloads and keeps the files.
-An *operation* is the submission of a download.
-"""
+"""Read-only admin pages for downloads, storage nodes, usage and related records."""
 
 from typing import Any
 
@@ -28,7 +24,6 @@ from tasks_app.domain.operators.rights import Operator
 
 
 def status_label(status: str) -> str:
-    """Returns the label of a download status in the active language."""
     return TEXTS[status]["zh" if (get_language() or "").startswith("zh") else "en"]
 
 
@@ -46,7 +41,6 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
 
 
 _OFFLINE_TITLE = _("Offline storage nodes with unfinished downloads")
-# This tile of the admin home page links to the list of storage nodes, with `OfflineFilter` on.
 index.add_tile(
     "storage_nodes",
     _OFFLINE_TITLE,
@@ -72,7 +66,6 @@ def _nodes_with(credential_id: str) -> list[str]:
     return list(connected_nodes.order_by("name").values_list("name", flat=True))
 
 
-# The admin calls this function to warn an operator who is about to revoke a credential.
 credentials.register_connection_lookup(_nodes_with)
 
 
@@ -87,13 +80,11 @@ class StorageNodeAdmin(OrbitModelAdmin):
     last_seen = columns.time_column("last_seen_at", _("Last seen"))
 
     def panel(self, target: models.StorageNode, operator: Operator) -> dict[str, Any]:
-        """Gives `panel_template` the link to the storage node's unfinished operations."""
         address = reverse("admin:lifecycle_app_operationintent_changelist")
         return {"unfinished": f"{address}?waiting=all&node={target.pk}"}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         with reading() as tx:
-            # This annotates each row with `is_connected`.
             return storage_nodes.with_connected(tx, super().get_queryset(request))
 
     @admin.display(description=_("connected"), boolean=True)

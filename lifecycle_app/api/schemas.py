@@ -1,8 +1,4 @@
-"""JSON Schemas of the API of the lifecycle app, which submits downloads at most once and tracks their progress.
-
-A *gid* is the integer that identifies a download. An *operation* is its submission to an external service, the
-*upstream*, and what became of it.
-"""
+"""Request declarations and JSON Schemas of the lifecycle's API."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Final
@@ -47,9 +43,7 @@ _REQUESTER: Final[Schema] = text(
     1, limits.REQUESTER_LENGTH_MAX, description="Printable characters, compared byte for byte."
 )
 
-# One fact that helps an operator to decide an operation's outcome. Each description begins with the kinds of evidence
-# that have the member: SUBMIT is the submission, LOOKUP a later query to the upstream, and RECOVERED a server's crash
-# during the submission. REPORT and NODE_ERROR come from the *storage node*, the machine that downloads the files.
+# Each description begins with the kinds of evidence that have the member.
 _EVIDENCE: Final[Schema] = open_object(
     required={"kind": one_of([kind.value for kind in Kind]), "at": ref("Instant")},
     optional={
@@ -89,8 +83,7 @@ class OperationReconcileRequest(Message):
 
 # The first argument of `response_object` lists the optional members.
 COMPONENTS: Final[Mapping[str, Schema]] = {
-    # `state` is Orbit's record of the submission, and `status` is what users see. `last_revision` is the number of the
-    # storage node's newest report. `legacy` is true if reports without an operation id apply to this operation.
+    # `state` is Orbit's record of the submission, and `status` is what users see.
     "Operation": response_object(
         [
             *("name", "requester", "operation_id", "delete_operation_id", "status", "status_text", "progress"),
@@ -117,7 +110,6 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         ),
     ),
     "Favorite": response_object(gid=_GID, requester=STRING, created_at=ref("Instant")),
-    # The result of the decision LOOKUP, which asks the upstream whether it has the gid.
     "Lookup": response_object(
         ["operation_id", "request", "status", "answer", "elapsed_ms", "contents_hidden"],
         found=BOOLEAN,
@@ -144,7 +136,7 @@ _EXAMPLES: Final[Mapping[str, dict[str, Any]]] = {
         "reason": "The upstream lists the download.",
     },
 }
-add_components(COMPONENTS, _EXAMPLES)  # to the OpenAPI document, where `ref(name)` finds them
+add_components(COMPONENTS, _EXAMPLES)
 
 GID_IN_PATH: Final = Parameter("gid", _GID, "A decimal integer.", required=True, location="path", example=7)
 REQUESTER_IN_PATH: Final = Parameter("requester", _REQUESTER, required=True, location="path", example="ana")

@@ -1,11 +1,4 @@
-"""Views of `/v1/operations`: create, list, read, delete and reconcile operations.
-
-An *operation* is one download, which an integer *gid* identifies. Creating it submits the gid to an external service,
-the *upstream*. A *storage node* then fetches and keeps the files. If the upstream's answer is lost, an operator must
-*reconcile* the operation, which means deciding its outcome.
-
-The domain returns an operation as its *intent*, the record that has its state. `_document` turns that into JSON.
-"""
+"""Views of `/v1/operations`: create, list, read, delete and reconcile operations."""
 
 import re
 from collections.abc import Collection
@@ -51,7 +44,6 @@ class _OperationChange(Endpoint):
     """An endpoint with a method that responds with an operation but needs only `operations:write`."""
 
     def shown(self, intent: OperationIntent) -> dict[str, Any]:
-        """Returns the operation's document, reduced to what the credential may read."""
         return self.readable(_document(intent), contents=("name", "requester", "evidence"))
 
     def readable(self, document: dict[str, Any], *, contents: Collection[str]) -> dict[str, Any]:
@@ -82,18 +74,14 @@ class Operations(_OperationChange):
     def post(self, request: Request) -> HttpResponse:
         body = self.body(OperationRequest)
         gid, name, requester = body.gid, body.name, body.requester
-        # A `Generation` is one request for a gid. It has its own operation id, because a deleted gid can be requested
-        # again. `current_owner()` names this process, so that another one can take over if it dies during the call.
         generation = Generation(self.principal.namespace_id, gid, name, requester, current_owner(), self.actor)
-        # This calls the upstream. It returns SUBMITTED or UNKNOWN, and raises for any other outcome.
         is_submitted = generation.create(configured_upstream()) is IntentState.SUBMITTED
         try:
             intent = operations.get(self.principal.namespace_id, gid)
         except UNAVAILABLE_ERRORS:
             if is_submitted:
                 raise
-            # The outcome is UNKNOWN, and the database cannot be read. The upstream may have the submission, so the
-            # caller must be told UNKNOWN rather than "try again".
+            # The upstream may have the submission, so the caller must be told UNKNOWN rather than "try again".
             intent = generation.as_unknown()
         headers = {"Location": f"/v1/operations/{gid}"}
         return self.respond({"operation": self.shown(intent)}, status=201 if is_submitted else 202, headers=headers)
@@ -229,9 +217,7 @@ class OperationFavorite(Endpoint):
 def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:
     """Builds an operation's document, without the members that have no value.
 
-    The intent's `task` is the row that has the name and progress. A deleted operation has none, so each `row and …`
-    member is then None and is left out. A download that was inserted directly into the database has no stored intent.
-    The domain makes a temporary one for it, whose operation id is empty and is left out too.
+    A tombstone has no row, and the unsaved intent of an imported download has an empty operation id.
     """
     row = intent.task
     members = {

@@ -1,20 +1,14 @@
-"""Submits a download to the *upstream*, an external service, at most once.
+"""Submits a download to the upstream at most once.
 
-The upstream's call must not be repeated, and this process can die at any moment. So each step is committed to the
-download's *intent* (`OperationIntent`) before the next step begins:
+The process can die at any moment, so each step is committed before the next begins:
 
-    transaction 1     The intent is RESERVED, and gets a `LifecycleTask`, the row that callers see. A unique
-                      constraint on the download's number, its *gid*, lets only one concurrent create succeed.
+    transaction 1     The intent is RESERVED. A unique constraint on the gid lets only one concurrent create succeed.
     upstream.prepare  This call only reads.
     transaction 2     The intent is SUBMITTING.
-    upstream.submit   This is the call that must not be repeated.
-    transaction 3     The outcome is stored.
+    upstream.submit   This call must not be repeated.
+    transaction 3     The intent becomes SUBMITTED or UNKNOWN, or is released.
 
-If the upstream accepted, the intent becomes SUBMITTED and counts toward the requester's weekly usage. If the upstream
-certainly does not have the download, the intent is *released*: it is removed, so that the gid can be requested again.
-In every other case the intent becomes UNKNOWN, and an operator must decide.
-
-If this process does not get as far as transaction 3, `recovery.py` later releases the intent or makes it UNKNOWN.
+If the process does not get as far as transaction 3, `recovery.py` releases the intent or makes it UNKNOWN.
 """
 
 import time
@@ -41,20 +35,15 @@ from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
 
-# The states that the intent can be in when the upstream's response arrives. CALL_MAY_BE_OPEN is SUBMITTING and UNKNOWN.
-# During a slow call, recovery can make the intent UNKNOWN, and an operator can then decide it. The decision "submitted"
-# leads to the other two states here. The decision "not submitted" releases the intent, so that no state matches.
+# The states that the upstream's response can find. During a slow call, recovery can make the intent UNKNOWN, and an
+# operator can then mark it as submitted, or release it so that no state matches.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
 _RESOLVED_OTHERWISE = "the operation was resolved by another request or process during the submission"
 
 
 @dataclass(frozen=True)
 class Generation:
-    """One request to download a gid, which this process reserves and submits once.
-
-    A gid that was deleted or released can be requested again. Each such *generation* has its own `operation_id`.
-    `owner` is the identity of this process. The caller has validated the values.
-    """
+    """One request to download a gid, which this process reserves and submits once. The caller validates the values."""
 
     namespace_id: str
     gid: int
@@ -75,7 +64,6 @@ class Generation:
         """
         if upstream is None:
             raise Unavailable("no upstream is configured")
-        # While this block runs, recovery does not take the intent for one that this process has abandoned.
         with in_flight(self.operation_id):
             self._reserve()
             crash_points.point("lifecycle.create.reserved")
@@ -123,7 +111,6 @@ class Generation:
                     raise
 
     def _insert(self, tx: Tx) -> bool:
-        """Inserts the download's row, reserves the intent and returns True. Raises AlreadyExists or QuotaExceeded."""
         deleted_intent = self._lock_unused_gid()
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(
@@ -144,7 +131,6 @@ class Generation:
         return True
 
     def _lock_unused_gid(self) -> OperationIntent | None:
-        """Returns the gid's DELETED intent, locked, or None if it has none. Raises AlreadyExists if it is in use."""
         existing = transitions.lock_intent(self.namespace_id, self.gid)
         has_row = existing is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
         if has_row:
@@ -206,10 +192,7 @@ class Generation:
     # -- Transaction 3
 
     def _record_outcome(self, outcome: SubmitOutcome | None) -> IntentState:
-        """Stores the outcome of the call, and returns SUBMITTED or UNKNOWN. None means that no call was made.
-
-        Raises UpstreamFailed if the upstream refused, and Unavailable if no call was made.
-        """
+        """Returns SUBMITTED or UNKNOWN. Raises UpstreamFailed for a refusal, and Unavailable if no call was made."""
         if outcome is None:
             self._release(*CALL_MAY_BE_OPEN)
             raise Unavailable("the node stalled before it could submit; nothing was submitted")
@@ -226,7 +209,6 @@ class Generation:
         return self._record_unknown(outcome)
 
     def _record_accepted(self, outcome: SubmitOutcome) -> None:
-        """Marks the intent as SUBMITTED. Raises FailedPrecondition if an operator has decided otherwise."""
 
         def run(tx: Tx) -> bool:
             intent = self._locked(*_MAY_BE_SUBMITTED)
@@ -246,7 +228,6 @@ class Generation:
             raise FailedPrecondition(_RESOLVED_OTHERWISE)
 
     def _record_refused(self, outcome: SubmitOutcome) -> None:
-        """Releases the intent. Raises FailedPrecondition if an operator has decided otherwise."""
 
         def run(tx: Tx) -> bool:
             intent = self._locked(*_MAY_BE_SUBMITTED)
@@ -302,10 +283,7 @@ class Generation:
     # -- Shared by the transactions
 
     def _commit_state(self, state: IntentState, run: Callable[[Tx], bool]) -> bool:
-        """Runs the transaction `run`, which puts this generation into `state`, and returns whether it did.
-
-        If the response to COMMIT is lost, the stored state shows whether the transaction must be repeated.
-        """
+        """Runs the transaction `run`, which puts this generation into `state`, and returns whether it did."""
 
         def retry_unless_committed() -> bool:
             return self._has_state(state) or run_transaction(run)
@@ -313,7 +291,7 @@ class Generation:
         return run_transaction(run, on_unknown=retry_unless_committed)
 
     def _release(self, *states: IntentState) -> None:
-        """Removes this generation if it is in one of these states. After a lost COMMIT response, it tries again."""
+        """Releases this generation if it is in one of these states."""
 
         def run(tx: Tx) -> None:
             if intent := self._locked(*states):
@@ -323,7 +301,6 @@ class Generation:
         run_transaction(run, on_unknown=lambda: run_transaction(run))
 
     def _locked(self, *states: IntentState) -> OperationIntent | None:
-        """Locks and returns the intent if it is still this generation and in one of these states."""
         return transitions.lock_generation(self.namespace_id, self.gid, self.operation_id, states)
 
     def _has_state(self, state: IntentState) -> bool:

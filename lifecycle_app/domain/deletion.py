@@ -1,12 +1,6 @@
 """Requests the deletion of a download's files, and retries a deletion that has failed.
 
-The files are on a *storage node*, another machine, so a deletion takes two steps. This module does the first. It marks
-the download's authoritative record, its *intent*, as DELETE_PENDING, and queues a delete command by setting `delivery`
-to WAITING in the download's row (`LifecycleTask`). The row stays until the storage node confirms the deletion
-(`reporting.py`), or an operator does (`reconciliation.py`).
-
-A download is identified by an integer, its *gid*. A deleted gid can be requested again, and each such *generation* has
-its own operation id.
+The row stays until the storage node confirms the deletion (`reporting.py`), or an operator does (`reconciliation.py`).
 """
 
 from lifecycle_app.domain import transitions
@@ -40,10 +34,10 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         if intent is None:
             # There was no intent to lock, so another transaction may have added one while this one waited for the row.
             intent = transitions.lock_intent(namespace_id, gid)
-        if intent is None:  # The row was inserted directly into the database, so `adopt` creates its intent now.
+        if intent is None:  # The download was imported.
             _require_known_holder(task)
             intent = transitions.adopt(tx, task)
-        if intent.state in NOT_CERTAIN:  # Orbit does not know yet whether the download's submission succeeded.
+        if intent.state in NOT_CERTAIN:
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"
             raise FailedPrecondition(
                 f"an operation in state {intent.state} cannot be deleted: it {reason}",
@@ -59,11 +53,7 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         crash_points.point("lifecycle.delete.before_requested")
 
     def retry_unless_committed(tx: Tx) -> None:
-        """Repeats the request after a lost COMMIT response.
-
-        If the intent is DELETED, the first try did commit and the storage node has already confirmed it. `run` is then
-        skipped, because it would raise NotFound.
-        """
+        # If the first try committed and the storage node has already confirmed it, `run` would raise NotFound.
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state != IntentState.DELETED:
             run(tx)
@@ -105,12 +95,10 @@ def retry_as_operator(operator: Operator, namespace_id: str, gid: int, *, operat
             raise FailedPrecondition("the operation has no failed deletion to retry")
         return True
 
-    # `on_unknown` runs if the response to COMMIT is lost. If that commit took effect, the deletion no longer counts as
-    # failed, so the second try must not raise.
+    # If a lost commit took effect, the deletion no longer counts as failed, so the second try must not raise.
     run_transaction(run, on_unknown=lambda: run_transaction(retry_if_failed))
 
 
 def _send_again(tx: Tx, intent: OperationIntent, task: LifecycleTask, actor: Actor, reason: str | None = None) -> None:
-    """Queues the delete command for the storage node again, by setting `delivery` to WAITING."""
     transitions.set_status(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
     transitions.write_audit(tx, intent, AuditContext(actor, "operation.retry_delete", reason))

@@ -1,11 +1,7 @@
-"""Selects the commands to send to *storage nodes*, the machines that download and keep the files.
+"""Selects the commands to send to storage nodes.
 
-A command tells a node to download or delete one item, which an integer *gid* identifies. Commands have no table of
-their own. A download's row (`LifecycleTask`) has `delivery` WAITING while it needs one, and the state of the download's
-*intent*, its authoritative record, says which one. The row stays WAITING until Orbit has applied the node's answer.
-
-The process that holds a node's connection calls three functions in each round. `assign_waiting` gives new downloads to
-nodes, `with_work` finds the connections that have commands, and `take_commands` marks those commands as sent.
+Commands have no table. A row's `delivery` is WAITING until the node's answer is applied, and the intent's state says
+which command it needs.
 
 A command is sent once on each connection. The mark is committed first, and names the connection. So if the process dies
 before sending, the node's next connection gets the command, with the same operation id.
@@ -48,7 +44,6 @@ def _waiting_in(namespace_ids: Collection[str]) -> QuerySet[LifecycleTask]:
 
 
 def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
-    """Locks each gid's intent, and assigns its row to the least loaded storage node if it is still unassigned."""
     load: dict[str, int] | None = None  # the number of unfinished rows, by the id of each connected storage node
     for gid in gids:
         intent = transitions.lock_intent(namespace_id, gid)
@@ -61,7 +56,7 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
             return
         node_id = least_loaded(load)
         row = _WAITING.filter(pk=intent.task_id, storage_node__isnull=True)
-        assigned_count = row.update(storage_node_id=node_id, updated_at=tx.now_us)  # 0 if it is no longer unassigned
+        assigned_count = row.update(storage_node_id=node_id, updated_at=tx.now_us)
         load[node_id] += assigned_count
     crash_points.point("lifecycle.deliver.before_assigned")
 
@@ -76,7 +71,6 @@ def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
 
 
 def least_loaded(load: dict[str, int]) -> str:
-    """Returns the id of the storage node with the fewest unfinished rows. The lowest id wins a tie."""
     return min(load, key=lambda node_id: (load[node_id], node_id))
 
 
@@ -86,7 +80,6 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
     rows = _waiting_in({connected.namespace_id for connected in connections}).filter(storage_node__isnull=False)
     local_ids = {connected.connection_id for connected in connections}
     node_and_connection_ids = rows.values_list("storage_node_id", "sent_connection_id").distinct()
-    # A command is unsent unless it was marked as sent on one of these connections.
     node_ids = {node_id for node_id, connection_id in node_and_connection_ids if connection_id not in local_ids}
     return [connected for connected in connections if connected.storage_node_id in node_ids]
 
@@ -109,7 +102,7 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
         intents = OperationIntent.objects.of_gids(connected.namespace_id, gids).select_for_update()
         commands = []
         for intent in intents.order_by("gid"):
-            action = COMMANDS.get(intent.state)  # None if nothing is sent in this state
+            action = COMMANDS.get(intent.state)
             candidates = rows if include_sent else unsent
             task = candidates.select_for_update().filter(pk=intent.task_id).first()
             if action is None or task is None:
@@ -118,7 +111,6 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
                 transitions.update(tx, intent, legacy=True)
             mark = {"sent_connection_id": connected.connection_id, "sent_at": tx.now_us}
             LifecycleTask.objects.filter(pk=task.pk).update(**mark)
-            # A deletion has an operation id of its own, which is set if and only if a deletion was requested.
             operation_id = intent.delete_operation_id or intent.operation_id
             commands.append(Command(action, intent.gid, task.name, operation_id))
         crash_points.point("lifecycle.deliver.before_marked")

@@ -1,14 +1,4 @@
-"""Checks the rules of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests.
-
-A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
-(a `LifecycleTask`) is what callers see. A *tombstone* is a DELETED intent, which has no row.
-
-An *operation* is one life of a download, from creation to deletion, and the intent has the ID of the latest one. An
-operation is *metered* once it has a `UsageEntry`.
-
-`HAS_TASK` is the set of states in which an intent has a row, which is all but DELETED. `NOT_CERTAIN` is RESERVED,
-SUBMITTING and UNKNOWN.
-"""
+"""Checks the rules of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests."""
 
 from typing import Any
 
@@ -37,7 +27,6 @@ def rules() -> dict[str, QuerySet[Any, Any]]:
     is_deleted = Exists(intents.filter(same_gid, state=IntentState.DELETED))
     is_metered = Exists(UsageEntry.objects.filter(_same("operation_id")))
     week_sum = UsageEntry.objects.filter(same_week).values("week").annotate(total=Sum("quantity")).values("total")
-    # `^` is true if only one side is: the intent has the state but its row lacks the status, or the reverse.
     shows_another_state = (
         (Q(state__in=[IntentState.RESERVED, IntentState.SUBMITTING]) ^ Q(task__status=DisplayStatus.SUBMITTING))
         | (Q(state=IntentState.UNKNOWN) ^ Q(task__status=DisplayStatus.SUBMIT_UNKNOWN))
@@ -56,7 +45,7 @@ def rules() -> dict[str, QuerySet[Any, Any]]:
             Exists(own_row), shows_another_state
         ),
         "every operation submitted through Orbit is metered": (
-            # An intent with NO_OWNER was made for a row that predates intents, so it has no entry.
+            # An adopted intent is not metered.
             intents.filter(~is_metered, state__in=HAS_TASK - NOT_CERTAIN).exclude(owner_node_id=NO_OWNER)
         ),
         "no operation with an uncertain outcome is metered": intents.filter(is_metered, state__in=NOT_CERTAIN),

@@ -1,8 +1,6 @@
 """Adds up each requester's downloads per week, and enforces the weekly limit.
 
-A requester is the person who asks for a download. Orbit submits the download to the upstream, an external service. The
-transaction that records the upstream's acceptance *meters* the submission: it adds the quantity to the requester's sum
-for the week. An *open reservation* is a submission whose outcome is not certain yet, so it is not metered.
+An *open reservation* is a submission that is not certain yet, so it is not metered.
 """
 
 from datetime import timedelta
@@ -63,8 +61,7 @@ def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
     intents = OperationIntent.objects.filter(namespace_id=Opaque(namespace_id), task__requester=requester)
     used, reserved = week.quantity, intents.filter(state__in=NOT_CERTAIN).count() - 1
     if used + reserved >= limit:
-        # If the sum alone has reached the limit, the caller must wait for next week. A reservation may be released
-        # sooner.
+        # An open reservation may be released before the week ends.
         retry_after_ms = ms_to_next_week(tx.now_us) if used >= limit else None
         detail = {"field": "requester", "reason": "weekly limit", "limit": limit, "used": used, "reserved": reserved}
         raise QuotaExceeded(
@@ -73,7 +70,6 @@ def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
 
 
 def _add_to_week(tx: Tx, key: list[str], quantity: int) -> None:
-    """Adds to the sum in the row that `key` identifies, and creates the row if it is missing."""
     unique = ("namespace_id", "requester", "week")
     tx.execute(*tx.dialect.insert_or_add("orbit_weekly_usage", unique, ["quantity"], [[*key, quantity]]))
 
@@ -85,7 +81,6 @@ def iso_week(at_us: int) -> str:
 
 
 def ms_to_next_week(at_us: int) -> int:
-    """How long until the week changes: Monday 00:00 UTC."""
     moment = to_datetime(at_us)
     monday = (moment + timedelta(days=7 - moment.weekday())).replace(hour=0, minute=0, second=0, microsecond=0)
     return -((moment - monday) // timedelta(milliseconds=1))  # The negation rounds up.

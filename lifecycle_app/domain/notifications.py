@@ -1,14 +1,9 @@
 """Stores a notification when a download's status changes, and sends it to a webhook after the commit.
 
-`add` stores the notification in the transaction of the change, so a crash loses nothing, and a slow receiver blocks no
-request. The event feed reads every notification. One that is also meant for the webhook has a `next_attempt_at`.
+A notification is stored in the transaction of the change, so a crash loses nothing, and a slow receiver blocks no
+request. The event feed reads them all. One that is still to be posted has a `next_attempt_at`.
 
-A periodic loop calls `send_due`, which posts those notifications and retries with a backoff. A delivery clears
-`next_attempt_at`. The notifications of one download are posted strictly in order: each waits until its predecessor is
-delivered.
-
-A download is identified by an integer, its *gid*, and its record is an *intent*. A notification's id is the same in
-every attempt, and is higher than the ids of the gid's earlier notifications.
+The notifications of one gid have rising ids, and each is posted only after its predecessor is delivered.
 """
 
 import json
@@ -34,9 +29,8 @@ _ANSWER_BYTES_MAX = 4096
 def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]], *, unchanged_gids: Set[int] = frozenset()) -> None:
     """Stores a notification for each change of status, in order. The intents belong to one namespace.
 
-    `unchanged_gids` are the gids whose changes cancel out. For example, a storage node reports COMPRESSING and then
-    COMPLETE for a download that is COMPLETE already. If both statuses were announced before, the report is a repeat,
-    and no notification is stored.
+    `unchanged_gids` are the gids whose changes cancel out, as when a node reports COMPRESSING and then COMPLETE for a
+    complete download. If both statuses were announced before, the report is a repeat, and nothing is stored.
     """
     if not changes:
         return
@@ -61,7 +55,7 @@ def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]], *, unchanged_gid
         )
         to_store.append(notification)
     Notification.objects.bulk_create(to_store, batch_size=limits.ROWS_PER_STATEMENT)
-    tx.after_commit(wakeups.NOTIFY.set)  # wakes the loop that calls `send_due`
+    tx.after_commit(wakeups.NOTIFY.set)
 
 
 def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], dict[int, str]]:
@@ -80,8 +74,7 @@ def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], 
 def _id_after(previous: str | None, now_us: int) -> str:
     """Returns a new id that sorts after `previous`.
 
-    An id made from `now_us` alone may not. The transaction may have read the time before it waited for the intent's
-    lock, and the lock's holder may have added a notification meanwhile.
+    An id made from `now_us` alone may not, because the time may have been read before the wait for the intent's lock.
     """
     new_id = ids.new_id(now_us)
     if previous is None or new_id > previous:
@@ -99,7 +92,6 @@ def _in_any_namespace(gids: Collection[int | str]) -> QuerySet[Notification]:
 
 
 def send_due() -> None:
-    """Sends every notification that is due."""
     url = settings.ORBIT.notify_url
     while url is not None and (due := take_due()):
         for notification in due:
@@ -154,7 +146,6 @@ def document(notification: Notification) -> dict[str, object]:
 
 
 def _send(due: Notification, url: str) -> None:
-    """Posts a notification to the webhook, and records its delivery or the time of the next attempt."""
     content, timeout_ms = json.dumps(document(due)).encode(), limits.NOTIFY_TIMEOUT_MS
     answer = call_once("POST", url, timeout_ms=timeout_ms, body_bytes_max=_ANSWER_BYTES_MAX, content=content)
     crash_points.point("lifecycle.notify.sent")
@@ -179,6 +170,5 @@ def _record_delivery(tx: Tx, sent: Notification) -> None:
 
 
 def backoff_ms(attempts: int) -> int:
-    """How long to wait after the `attempts`-th failure: doubling, up to five minutes."""
     # The exponent is capped only to keep the number small. 20 doublings are far beyond the maximum.
     return min(limits.NOTIFY_BACKOFF_MS_MAX, limits.NOTIFY_BACKOFF_MS_MIN * 2 ** min(attempts - 1, 20))

@@ -1,11 +1,6 @@
-"""Reads download operations for the API, and stores favourites.
+"""Reads operations for the API, and stores favourites.
 
-An operation is one download, which an integer *gid* identifies. It is normally stored twice. Its *intent*
-(`OperationIntent`) has the state and the operation id, and its `LifecycleTask` has the name and the progress.
-
-Either record can be missing. A deleted download keeps only its intent. An *imported* download, which was inserted
-directly into the table of `LifecycleTask`, has no intent until a storage node reports on it or it is deleted. The API
-always shows intents, so this module makes an unsaved intent for an imported download.
+The API always shows intents, so an imported download gets an unsaved one, whose operation id is empty.
 """
 
 import heapq
@@ -24,7 +19,7 @@ from tasks_app.instants import to_datetime
 ABSENT = "no such operation"
 # A cursor is the last operation id of a page. Among imported downloads, it is this prefix and the last `task_id`.
 _IMPORTED_PREFIX = "-"
-_FIRST_SEARCH_ROWS = 250  # the first limit that `_search_newest_intents` tries
+_FIRST_SEARCH_ROWS = 250
 _NEWEST_FIRST = OperationIntent.objects.select_related("task__storage_node").order_by("-operation_id")
 
 
@@ -42,8 +37,7 @@ def page(
 ) -> tuple[list[OperationIntent], str | None]:
     """Returns up to `limit` operations, and the cursor of the next page if there is one.
 
-    `behind` is the cursor that the previous page returned, or None for the first page. Intents come first, newest
-    first, and imported downloads follow.
+    `behind` is the previous page's cursor. Intents come first, newest first, and imported downloads follow.
     """
     intents: QuerySet[OperationIntent] = _NEWEST_FIRST
     imported = _imported_downloads(namespace_id, requester)
@@ -77,10 +71,8 @@ def _cursor_of(intent: OperationIntent) -> str:
 
 
 def _imported_downloads(namespace_id: str, requester: str | None) -> QuerySet[LifecycleTask]:
-    """Returns the downloads that have no intent, of one requester or of all."""
     has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
-    # `Delivery.NONE` means that the download has never had a command for a storage node. That is true of every imported
-    # download and of few others, so the condition shortens the scan.
+    # Every imported download has `Delivery.NONE`, and few others do, so the condition shortens the scan.
     downloads = LifecycleTask.objects.filter(~has_intent, namespace_id=Opaque(namespace_id), delivery=Delivery.NONE)
     return downloads if requester is None else downloads.filter(requester=requester)
 
@@ -90,11 +82,9 @@ def _of_requester(
 ) -> QuerySet[OperationIntent]:
     """Narrows `intents` to those of one namespace and requester. The result includes at least the newest `count`.
 
-    A plain filter could read the whole namespace, because the requester is a column of the download and the sort key is
-    a column of the intent. So the search begins in the table that is cheaper for this requester:
-
-    - If the requester has many downloads, the namespace's newest intents probably include enough of theirs.
-    - If the requester has few downloads, it is cheapest to read them all.
+    A plain filter could read the whole namespace, because the requester is a column of the row and the sort key is a
+    column of the intent. So the search begins with the newest intents if the requester has many downloads, and
+    otherwise reads all their downloads.
     """
     unhinted = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
     downloads = using_index(unhinted, "lifecycle_task_of_requester")
@@ -148,12 +138,10 @@ def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite,
             namespace_id=namespace_id, gid=gid, requester=requester, defaults={"created_at": to_datetime(tx.now_us)}
         )
 
-    # The write is idempotent, so it is repeated if the response to COMMIT is lost.
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
-    """Removes the favourite if it exists. This is idempotent too, and is repeated after a lost COMMIT response."""
 
     def run(tx: Tx) -> None:
         transitions.lock_intent(namespace_id, gid)
@@ -163,7 +151,6 @@ def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
 
 
 def _unsaved_intent(task: LifecycleTask) -> OperationIntent:
-    """Returns the intent that is shown for an imported download. Its operation id is empty."""
     intent = OperationIntent(gid=task.gid, operation_id="", state=IntentState.SUBMITTED, legacy=True, task=task)
     intent.created_at, intent.updated_at = task.created_at, task.updated_at
     return intent

@@ -1,11 +1,6 @@
 """Gives a server process an identity and a heartbeat, so that other processes can tell when it has died.
 
-A process that submits a download to the external service is the *owner* of that download's record, its *intent*, until
-the outcome is stored. If the owner dies, the outcome is lost, and `recovery.py` must resolve the intent. It recognizes
-a dead owner by the `Node` row with the owner's name: the heartbeat is old, or a newer process has taken the name.
-
-A process also recovers the intents that its own threads have abandoned after an error. So that it can tell them
-apart, each thread marks its intent with `in_flight` while it works on it.
+An owner is dead if the `Node` row with its name has an old heartbeat, or a newer process has taken the name.
 """
 
 import os
@@ -56,7 +51,6 @@ def beat(
     """Records a heartbeat. Returns False, and records nothing, if a newer process has taken the node's name.
 
     Pass `take_name` with the first heartbeat after startup, to supersede an older process of the same name.
-    `roles`, `state` and `connections`, the number of connected workers, are stored in the node's row.
     """
 
     def run(tx: Tx) -> bool:
@@ -72,8 +66,7 @@ def beat(
             if node is not None and not take_name:
                 return False
             columns |= {"incarnation": owner.incarnation, "started_at": tx.now_us}
-            # This process is starting. If the database was restored from a backup, inquiries may be open that no worker
-            # could answer while no server ran. This call starts the time that they wait for an answer.
+            # After a restore from a backup, inquiries may be open that no worker could answer while no server ran.
             start_waiting_for_workers(tx)
         if node is None:
             Node.objects.create(node_id=owner.node_id, **columns)

@@ -1,8 +1,5 @@
 """Applies an operator's decision about a download whose outcome Orbit could not determine.
 
-Orbit submits a download to an external service, the *upstream*, and a *storage node* then fetches and keeps the files.
-Either can fail to answer. The state of the download's record, its *intent*, says what an operator may then decide:
-
     State           Decision       Effect
     UNKNOWN         SUBMITTED      The download continues, as if the upstream had accepted it.
     UNKNOWN         NOT_SUBMITTED  The download is removed, and can be requested again.
@@ -10,8 +7,7 @@ Either can fail to answer. The state of the download's record, its *intent*, say
     DELETE_PENDING  DELETED        The files count as gone, whatever the storage node says.
     SUBMITTED       REASSIGN       Another storage node takes the download over.
 
-A decision is refused unless the intent is still as the operator saw it. That includes its operation id, because the
-download's number, its *gid*, may have been deleted and requested again. Each such *generation* has a new operation id.
+A decision is refused unless the intent still has the state and the generation that the operator saw.
 """
 
 import json
@@ -95,7 +91,6 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         if verdict.decision is Decision.SUBMITTED:
             transitions.mark_submitted(tx, intent, context)
         elif verdict.decision is Decision.NOT_SUBMITTED:
-            # This removes the generation and its row, so that the gid can be submitted again.
             transitions.release(tx, intent, context)
         elif verdict.decision is Decision.DELETED:
             transitions.mark_deleted(tx, intent, context)
@@ -131,7 +126,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
     seen_node_id = verdict.seen_storage_node_id
     if seen_node_id is not None and seen_node_id != current_node_id:
         raise _changed(verdict, intent.operation_id, intent.state)
-    load = delivery.unfinished_rows(tx, intent.namespace_id)  # a count for each connected storage node, by its id
+    load = delivery.unfinished_rows(tx, intent.namespace_id)
     load.pop(current_node_id, None)
     if not load:
         raise FailedPrecondition(
@@ -139,8 +134,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
             details=[{"field": "decision", "reason": "no other storage node is connected"}],
         )
     new_node_id = delivery.least_loaded(load)
-    # Both columns describe the old node: the number of its last report, and whether it used the old protocol. Without
-    # the reset, the new node's reports could be ignored as out of date.
+    # Both columns describe the old node. Without the reset, the new node's reports could be ignored as out of date.
     transitions.update(tx, intent, last_revision=0, legacy=False)
     columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": new_node_id}
     transitions.set_status(tx, intent, task, DisplayStatus.SUBMITTED, **columns)
@@ -178,7 +172,7 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
     intent = transitions.lock_intent(verdict.namespace_id, verdict.gid)
     if intent is None:
         if LifecycleTask.objects.of(verdict.namespace_id, verdict.gid).exists():
-            # This download was inserted directly into the database. It counts as SUBMITTED, and has no operation id.
+            # An imported download counts as SUBMITTED, and has no operation id.
             raise _changed(verdict, None, IntentState.SUBMITTED.value)
         raise NotFound(ABSENT)
     if intent.operation_id != verdict.seen_operation_id or intent.state != verdict.seen_state:
@@ -197,7 +191,6 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
 
 
 def _changed(verdict: Verdict, operation_id: str | None, state: str) -> RevisionConflict:
-    """Returns the error for an intent that has changed, with its current operation id and state."""
     current = {"operation_id": operation_id, "state": state}
     seen = {"operation_id": verdict.seen_operation_id, "state": verdict.seen_state}
     details = [

@@ -1,10 +1,6 @@
-"""Recovers the downloads that a crashed process was submitting to the *upstream*, an external service.
+"""Recovers *orphans*: intents whose owner will never store the outcome of their submission.
 
-A submission's record, its *intent*, is *open* until the process has stored the outcome. An open intent whose process
-will never do that is an *orphan*. `sweep` finds the orphans, and resolves each by its state:
-
-    RESERVED     The upstream was not called. The intent is *released*, which means that it is removed.
-    SUBMITTING   The upstream may have been called. The intent becomes UNKNOWN, and the call is not repeated.
+A RESERVED orphan is released, because the upstream was not called. A SUBMITTING one becomes UNKNOWN.
 
 Each intent is recovered in its own transaction, based on the state read under its lock. So a sweep may be interrupted,
 run twice, or run on two servers at once. The argument `owner` is always the identity of this process.
@@ -49,39 +45,27 @@ def sweep(owner: Owner) -> Counter[str]:
 
 
 def has_intents() -> bool:
-    """Whether any download has been submitted in this installation."""
     return OperationIntent.objects.exists()
 
 
 def _has_open_intents() -> bool:
-    """Whether any intent is RESERVED or SUBMITTING.
-
-    This is plain SQL, because most installations never have one, and building the sweep's query costs more than running
-    it.
-    """
+    # Most installations never have one, and building an ORM query would cost more than running it.
     with reading() as tx:
         sql = "SELECT 1 FROM orbit_operation_intent WHERE state IN (%s, %s) LIMIT 1"
         return bool(tx.rows(sql, [state.value for state in _OPEN]))
 
 
 def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
-    """Whether no process will ever record the outcome of this intent.
+    """Whether the intent's owner was superseded, has had no heartbeat for 30 s, or is this process and abandoned it.
 
-    That is the case if the process that owns the intent:
-
-    - was superseded, which means that the node of that name has restarted or no longer exists;
-    - is this process, `owner`, and has abandoned the intent after an error; or
-    - has had no heartbeat for 30 s by the database's clock.
-
-    The `Node` row says which process has a name now, and the first rule trusts the row rather than `owner`. Suppose
-    that this process was superseded but still runs. If it compared with its own incarnation, it would take the intents
-    of its successor for orphans.
+    The `Node` row, rather than `owner`, says which process has a name now. Otherwise a superseded process that still
+    runs would take the intents of its successor for orphans.
     """
     node = Node.objects.filter(node_id=intent.owner_node_id).first()
     if node is None or node.incarnation != intent.owner_incarnation:
         return True
     if intent.owner_incarnation == owner.incarnation:
-        return not is_in_flight(intent.operation_id)  # No thread of this process is submitting it.
+        return not is_in_flight(intent.operation_id)
     return run_transaction(
         lambda tx: from_datetime(node.heartbeat_at) < tx.now_us - OWNER_SILENCE_SECONDS_MAX * US_PER_SECOND
     )

@@ -1,11 +1,7 @@
 """Applies a storage node's report in one transaction, which is committed before the report is acknowledged.
 
-A *storage node* is a machine that downloads and keeps files. Its *report* has one *entry* for each download, which an
-integer *gid* identifies. The node resends a report until it is acknowledged, so each applied report leaves a *receipt*
-by which a repeat is recognized.
-
-Each download has two records: its *intent* has the state, and its row (`LifecycleTask`) has the status and progress.
-This module locks both, asks `reports.decide` for the effect of each entry, and writes the changes.
+The node resends a report until it is acknowledged, so each leaves a *receipt* by which a repeat is recognized.
+`reports.decide` gives the effect of each entry.
 """
 
 from functools import partial
@@ -30,10 +26,8 @@ from tasks_app.instants import to_datetime
 
 Row = TypeVar("Row", OperationIntent, LifecycleTask)
 
-# An intent is UNKNOWN if Orbit cannot tell whether the external service, the upstream, accepted the download. A report
-# does not change such an intent. But it suggests that the upstream did accept, so if it was ignored for one of these
-# reasons, it is kept as evidence for the operator who must decide. It need not have an *operation id*, the id of one
-# request for a gid. The node may have got the gid from the upstream, and Orbit has not sent it the id.
+# A report does not change an UNKNOWN intent, but suggests that the upstream did accept it, so it is kept as evidence.
+# It need not have an operation id, because the node may have got the gid from the upstream.
 _IS_EVIDENCE = (IgnoredBecause.NOT_CERTAIN, IgnoredBecause.NO_OPERATION_ID)
 
 
@@ -51,7 +45,6 @@ def apply_report(node: Connected, report: TaskReport) -> AckResult | None:
 
 
 def _apply_once(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
-    """Applies the report and stores its receipt, unless a receipt shows that it was applied before."""
     receipt = {"storage_node_id": node.storage_node_id, "report_id": report.report_id}
     if report.report_id is not None and ReportReceipt.objects.filter(**receipt).exists():
         return AckResult.DUPLICATE
@@ -65,11 +58,11 @@ def _apply_once(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
 
 
 def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
-    """Locks the reported intents and rows, and applies each entry. Returns IGNORED if all entries were ignored."""
+    """Returns IGNORED if all entries were ignored."""
     gids = sorted({entry.gid for entry in report.tasks})
     intents, tasks = _lock_downloads(node.namespace_id, gids)
     ids_in_use = _taken_operation_ids(report, intents)
-    progress_changes = ReportedRows()  # collects changes of status and progress, and writes them in bulk at the end
+    progress_changes = ReportedRows()
     result = AckResult.IGNORED
     for entry in report.tasks:
         intent, task = intents.get(entry.gid), tasks.get(entry.gid)
@@ -97,7 +90,6 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
 
 
 def _lock_downloads(namespace_id: str, gids: list[int]) -> tuple[dict[int, OperationIntent], dict[int, LifecycleTask]]:
-    """Locks the intents and then the rows of these gids, and returns both by gid."""
     intents = _lock_by_gid(OperationIntent, namespace_id, gids)
     tasks = _lock_by_gid(LifecycleTask, namespace_id, gids)
     # The first read locked nothing for a gid without an intent. Another transaction may have added that intent while
@@ -107,11 +99,7 @@ def _lock_downloads(namespace_id: str, gids: list[int]) -> tuple[dict[int, Opera
 
 
 def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]) -> set[str]:
-    """Returns the reported operation ids that a new intent cannot have, because another intent has them.
-
-    A download that was *imported*, by inserting its row directly, has no intent until its first report. Its new intent
-    then *adopts* the operation id in that report. So only the ids of gids without an intent are checked.
-    """
+    """Returns the operation ids that are reported for imported downloads, but that another intent already has."""
     reported_ids = []
     for entry in report.tasks:
         if entry.operation_id and entry.gid not in intents and ids.is_id(entry.operation_id):
@@ -128,7 +116,6 @@ def _lock_by_gid(model: type[Row], namespace_id: str, gids: list[int]) -> dict[i
 
 
 def _facts(node: Connected, entry: ReportedTask, revision: int | None) -> evidence.Facts:
-    """Returns an entry of a report as evidence for the operator."""
     facts = {
         "storage_node": node.name,
         "revision": revision,

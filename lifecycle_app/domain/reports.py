@@ -1,16 +1,7 @@
 """Decides the effect of one entry of a storage node's report, by the rules in docs/lifecycle/node-protocol.md.
 
-A *storage node* downloads and keeps files, and reports on each download by its number, the *gid*. Reports can be late
-or repeated, so each entry is compared with the download's two records: the *intent*, which has the state, and the row
-(`task`), which has the status and progress. A report of progress applies only if all of these hold:
-
-- The download is not assigned to another node.
-- The operation id is the current one. A deleted gid can be requested again, and each such *generation* has a new id.
-- The external service that Orbit submitted the download to has certainly accepted it.
-- The *revision*, a number that rises with each report, is higher than the last one that was applied.
-
-A *legacy* node sends neither operation ids nor revisions. The answer to a delete command is recognized by the
-deletion's own operation id, and its revision is not checked.
+Reports can be late or repeated, so each entry is compared with the download's intent and row. The answer to a delete
+command is recognized by the deletion's own operation id, and its revision is not checked.
 """
 
 from enum import Enum, auto
@@ -41,7 +32,7 @@ class IgnoredBecause(Enum):
 class DeleteAnswer(Enum):
     """A node's answer to a delete command."""
 
-    CONFIRMED = auto()  # The row and its marks as a favourite are deleted. The intent remains, as DELETED.
+    CONFIRMED = auto()
     FAILED = auto()  # The row and the intent stay, and a retry uses the same operation id.
 
 
@@ -85,8 +76,7 @@ def decide(
     if belongs_to_other_node:
         return IgnoredBecause.OTHER_STORAGE_NODE
     if intent is None:
-        # The row was inserted directly into the database. Its new intent would take the entry's operation id, so that
-        # id must have Orbit's format and must not belong to another gid.
+        # The imported row's new intent would take the entry's operation id, so that id must be valid and unused.
         if entry.operation_id is not None and not (adoptable and is_id(entry.operation_id)):
             return IgnoredBecause.OTHER_GENERATION
         return _move(task, entry, revision, last_revision=0)
@@ -102,13 +92,11 @@ def decide(
 
 
 def _answers_deletion(entry: ReportedTask, intent: OperationIntent) -> bool:
-    """Whether the entry names the pending deletion, and says that it has succeeded or failed."""
     has_outcome = entry.deleted or entry.error is not None
     return entry.operation_id == intent.delete_operation_id and has_outcome
 
 
 def _move(task: LifecycleTask, entry: ReportedTask, revision: int | None, *, last_revision: int) -> Decision:
-    """Returns the row's new values for an entry about its current generation, or why there are none."""
     if entry.deleted:
         # A row is removed only after a committed request to delete it, and this row has none.
         return IgnoredBecause.NOT_DELETING

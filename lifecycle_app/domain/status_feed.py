@@ -1,8 +1,7 @@
 """Reads a namespace's event feed together with the status changes of its downloads.
 
-A status change is stored as a `Notification`, at first without a position in the feed. The next reader *sequences* it:
-it gives the notification the next position from the namespace's counter. Task events get their positions from the same
-counter, so one cursor covers both.
+A `Notification` is stored without a position in the feed. The next reader *sequences* it: it takes a position from
+the namespace's counter, which task events share, so one cursor covers both.
 
 A reader can skip the history before a time `since`, in microseconds, where 0 skips nothing. It then sequences only the
 notifications from that time on, so older ones may remain without a position.
@@ -29,11 +28,7 @@ from tasks_app.models import Event, EventHead
 def read_feed(
     principal: Principal, *, after: int, limit: int, since: int = 0, with_events: bool = True
 ) -> tuple[Sequence[Event | Notification], int]:
-    """Returns up to `limit` entries after position `after`, and the position to continue after.
-
-    An entry is a task event or a notification. Without `with_events`, only notifications are returned. Entries from
-    before the time `since`, in microseconds, are left out.
-    """
+    """Returns up to `limit` task events and notifications after position `after`, and the position to continue at."""
     namespace_id = principal.namespace_id
     if has_unsequenced(namespace_id, since):
         run_transaction(partial(_sequence, namespace_id, since, limit))
@@ -60,8 +55,7 @@ def start_now(namespace_id: str) -> Place:
         if not has_unsequenced(namespace_id, since):
             break
         run_transaction(partial(_sequence, namespace_id, since, event_feed.SEQUENCE_BATCH))
-    # A notification from before `since` that has no position yet would get one after the returned position. If there is
-    # such a notification, the reader needs `since` to skip it.
+    # An older notification without a position would get one after the returned place, so `since` must skip it.
     has_history = has_unsequenced(namespace_id)
     place = event_feed.start_now(namespace_id)
     return Place(place.position, since) if has_history else place
@@ -79,7 +73,6 @@ def has_unsequenced(namespace_id: str, since: int = 0) -> bool:
 
 
 def has_changes_after(namespace_id: str, position: int) -> bool:
-    """Whether a notification has a later position."""
     return _in_order(namespace_id).filter(position__gt=position).exists()
 
 
@@ -99,8 +92,7 @@ def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
 def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[Notification]:
     """Returns the notifications of the batch's gids that are older than the batch and have no position.
 
-    These must get their positions before the batch does, to keep each download (gid) in order. Otherwise a reader of
-    the whole history could see a download's COMPLETE first, and its earlier DOWNLOADING afterwards.
+    These are sequenced first. Otherwise a reader of the whole history could see COMPLETE before DOWNLOADING.
     """
     of_gids = notifications.of_gids(namespace_id, {change.gid for change in batch})
     # Position and id are compared in Python. With those conditions in SQL, the database might choose the feed's index
@@ -111,7 +103,6 @@ def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[No
 
 
 def _unsequenced(namespace_id: str, since: int) -> QuerySet[Notification]:
-    # Ids are ordered by time, and `id_floor` is the lowest id of an instant.
     return _in_order(namespace_id).filter(position=None, pk__gte=ids.id_floor(since))
 
 

@@ -1,8 +1,4 @@
-"""Records which storage node is connected where, and which connection of a node is the current one.
-
-A *storage node* (`StorageNode`) is a machine that downloads and keeps files. An *Orbit node* (`Node`) is a server, and
-`owner` is this server's identity. Each download (`LifecycleTask`) is assigned to at most one storage node.
-"""
+"""Records which storage node is connected where, and which connection of a node is the current one."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -166,10 +162,7 @@ def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Returns those storage nodes in `rows` that have been disconnected for a minute and have incomplete downloads.
-
-    The downloads make no progress until the node reconnects or an operator reassigns them.
-    """
+    """Returns those storage nodes in `rows` that have been disconnected for a minute and have incomplete downloads."""
     with reading() as tx:
         # `disconnected_at` is NULL if the server died without recording the end of the connection.
         not_recently_disconnected = Q(disconnected_at__isnull=True) | Q(

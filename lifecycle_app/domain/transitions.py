@@ -1,17 +1,7 @@
-"""Changes the state of a download's *intent*, its authoritative record. No other module does.
+"""Changes the state of an intent. No other module does.
 
 The caller has locked the intent in this transaction. Each update is still guarded by the operation id and the state
 that were read, and its row count is checked. Every change of state writes an audit entry.
-
-The functions follow the life of a download, which an integer *gid* identifies:
-
-1. `reserve` creates the intent for the download's *row* (`LifecycleTask`), which has the status that callers see.
-2. Orbit submits the download to an external service, the *upstream*. `mark_submitted`, `mark_unknown` or `release`
-   records the outcome.
-3. A *storage node* is sent a command to fetch the files, and reports its progress. `ReportedRows` stores that.
-4. `mark_deleted` removes the row. The DELETED intent stays as a *tombstone*, so that a late report cannot revive it.
-
-A deleted gid can be requested again. That begins a new *generation* of the same intent, with a new operation id.
 """
 
 import json
@@ -50,8 +40,6 @@ class StaleGuard(Exception):
 
 @dataclass(frozen=True)
 class AuditContext:
-    """The content of a change's audit entry."""
-
     actor: audit.Actor
     action: str
     reason: str | None = None
@@ -109,10 +97,7 @@ def reserve(
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:
-    """Creates the intent of a row that was inserted directly into the database. The caller has locked the row.
-
-    The download counts as submitted, and adds no usage. `legacy` lets reports without an operation id apply to it.
-    """
+    """Creates the intent of an imported row, which the caller has locked. It counts as submitted, and adds no usage."""
     return _insert(
         tx,
         task,
@@ -138,7 +123,6 @@ def mark_submitted(tx: Tx, intent: OperationIntent, context: AuditContext) -> No
 def mark_unknown(
     tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: evidence.Facts, context: AuditContext
 ) -> None:
-    """Adds evidence to the intent, and moves it from SUBMITTING to UNKNOWN unless it is UNKNOWN already."""
     add_evidence(tx, intent, kind, facts)
     if intent.state != IntentState.UNKNOWN:
         move(tx, intent, IntentState.UNKNOWN, context)
@@ -178,7 +162,6 @@ def mark_deleted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None
 
 
 def move(tx: Tx, intent: OperationIntent, to: IntentState, context: AuditContext, **columns: Any) -> None:
-    """Moves an intent to `to`; `columns` change with it."""
     before = IntentState(intent.state)
     if to not in TRANSITIONS[before]:
         raise IllegalMove(f"{before} -> {to}")
@@ -199,7 +182,6 @@ def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: Dis
     """Sets the row's display status, with a notification if that changes it; `columns` change with it."""
     is_new = task.status != status
     if columns.get("delivery") is Delivery.WAITING:
-        # A new command waits for the storage node. Mark it as unsent, and wake the thread that sends commands.
         columns |= {"sent_connection_id": None, "sent_at": None}
         tx.after_commit(wakeups.DELIVER.set)
     _save(tx, task, LifecycleTask.objects.filter(pk=task.pk, status=task.status), {"status": status, **columns})
@@ -208,15 +190,12 @@ def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: Dis
 
 
 def write_audit(tx: Tx, intent: OperationIntent, context: AuditContext, **data: Any) -> None:
-    """Records what was done to an intent, and to which of its generations."""
     data = {"operation_id": intent.operation_id, **data, **context.data}
     details = {"namespace_id": intent.namespace_id, "reason": context.reason, "data": data}
     audit.write(tx, context.actor, context.action, OBJECT_TYPE, str(intent.gid), **details)
 
 
 class _ReportedRow(NamedTuple):
-    """An intent and its row, with the revision and the status that they had before the report."""
-
     intent: OperationIntent
     task: LifecycleTask
     revision_before: int
@@ -246,14 +225,12 @@ class ReportedRows:
         task.progress = progress
 
     def write(self, tx: Tx, storage_node_id: str) -> None:
-        """Writes the recorded changes and their notifications. Rows with the same change share a statement."""
         self._write_intents(tx)
         self._write_tasks(tx, storage_node_id)
         unchanged = {gid for gid, row in self._rows.items() if row.task.status == row.status_before}
         notifications.add(tx, self._notifications, unchanged_gids=unchanged)
 
     def _write_intents(self, tx: Tx) -> None:
-        """Stores each intent's `updated_at`, and its `last_revision` (the newest report's number) if that changed."""
         keys_by_change: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
         for row in self._rows.values():
             new_revision = None if row.intent.last_revision == row.revision_before else row.intent.last_revision
@@ -263,7 +240,6 @@ class ReportedRows:
             _update_all(OperationIntent.objects.filter(state=state), keys, updated_at=tx.now_us, **revision)
 
     def _write_tasks(self, tx: Tx, storage_node_id: str) -> None:
-        """Stores each row's status and progress, and assigns it to the storage node that has reported it."""
         keys_by_change: defaultdict[tuple[str, str, int], list[str]] = defaultdict(list)
         for row in self._rows.values():
             keys_by_change[row.status_before, row.task.status, row.task.progress].append(row.task.pk)

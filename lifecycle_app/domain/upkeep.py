@@ -1,14 +1,7 @@
 """Registers the lifecycle's tables with `orbit_check`, retention and the admin home page.
 
-The lifecycle app tracks downloads. An *intent* records a download's submission to the *upstream*, an external service.
-The *storage node* that fetches the files sends *reports* of its progress, and Orbit keeps a *receipt* for each report
-to recognize duplicates. A *notification* tells subscribers that a download's status has changed.
-
-Retention deletes old receipts and delivered notifications. It keeps the records of usage and all intents, even those of
-deleted downloads. Deleting a receipt is safe, because reports are also numbered: a repeat is not newer than the last
-report that was applied, so it is ignored.
-
-`tenants` limits a summary to some applications, and None means all.
+Retention deletes old receipts and delivered notifications, and keeps usage and all intents. Deleting a receipt is safe,
+because a repeated report has an old revision and is ignored.
 """
 
 from collections import Counter
@@ -36,7 +29,6 @@ CHECK = "lifecycle"
 
 def register() -> None:
     checks.register(CHECK, _findings)
-    # These two summaries count things that need an operator's attention.
     observation.register_attention_kind("unknown_operations", unknown_intents)
     observation.register_attention_kind("away_storage_nodes", offline_storage_nodes)
     retention.register(retention.expiring_by_age("reports", "orbit_report_receipt", "receipt_id", _retained_days))
@@ -46,18 +38,16 @@ def register() -> None:
 def _delivered_notifications() -> retention.Kind:
     """Returns the retention rule for notifications.
 
-    An undelivered notification is kept, and so are the later ones of the same download. Suppose that DOWNLOADING is
-    undelivered and the later COMPLETE were deleted. A reader of the feed would take DOWNLOADING for the final status.
+    An undelivered notification is kept, and so are the later ones of the same download. Otherwise a reader of the feed
+    would take the undelivered status for the final one.
     """
-    # This is true if the row and all earlier ones of its operation are delivered. COUNT skips NULL, and
-    # `next_attempt_at` is NULL if there is nothing left to deliver.
+    # COUNT skips NULL, and `next_attempt_at` is NULL if there is nothing left to deliver.
     all_delivered = (
         "(SELECT COUNT(earlier.next_attempt_at) FROM orbit_notification earlier"
         " WHERE earlier.operation_id = orbit_notification.operation_id"
         " AND earlier.notification_id <= orbit_notification.notification_id) = 0"
     )
-    # A rule finds rows with one statement and deletes them with another. MySQL's DELETE cannot have a subquery on its
-    # own table. So the returned rule finds rows by the full condition, and deletes them by a simpler one.
+    # MySQL's DELETE cannot have a subquery on its own table, so rows are deleted by a simpler condition.
     simple_rule = _old_notifications(where="next_attempt_at IS NULL")
     full_rule = _old_notifications(where=all_delivered)
 
@@ -71,7 +61,6 @@ def _delivered_notifications() -> retention.Kind:
 
 
 def _old_notifications(*, where: str) -> retention.Kind:
-    """Returns a retention rule for the notifications that are old enough and meet the SQL condition."""
     return retention.expiring_by_age(
         "notifications", "orbit_notification", "notification_id", _retained_days, where=where
     )
@@ -88,7 +77,6 @@ def _findings() -> Iterator[Finding]:
 
 
 def unknown_intents(tenants: Tenants = None) -> AttentionSummary:
-    """Counts the intents whose outcome at the upstream is not known, and finds when the oldest was created."""
     intents = filter_by_tenants(OperationIntent.objects.all(), "namespace__application_id", tenants)
     unknown = intents.filter(state=IntentState.UNKNOWN)
     # Operation ids are ordered by time. `updated_at` would not do, because each lookup at the upstream changes it.
@@ -99,7 +87,6 @@ def unknown_intents(tenants: Tenants = None) -> AttentionSummary:
 
 
 def offline_storage_nodes(tenants: Tenants = None) -> AttentionSummary:
-    """Returns the disconnected storage nodes that have unfinished downloads, and when the first one disconnected."""
     rows = filter_by_tenants(StorageNode.objects.all(), "namespace__application_id", tenants)
     offline = list(storage_nodes.offline_with_work(rows)[: COUNTED_MAX + 1])
     since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in offline]

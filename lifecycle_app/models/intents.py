@@ -1,15 +1,7 @@
-"""The two records of a download, which an integer *gid* identifies.
+"""The two records of a download: its intent and its visible row.
 
-Orbit submits a download to an external service, the *upstream*, and a *storage node* then fetches and keeps the files.
-`OperationIntent` has the state of that process. It is *uncertain* until Orbit knows that the upstream has accepted.
-`LifecycleTask`, the *visible row*, has the name, status and progress that callers see.
-
-The visible row is deleted with the files, but the intent stays as a *tombstone*. Requesting the gid again reuses the
-intent for a new *generation*. The column `tombstone` then keeps the old values, so that they can be put back if the new
-submission does not take place.
-
-In the constraints, `exactly_when` requires a column to be set if and only if the condition holds. `only_when` requires
-NULL unless it holds.
+Requesting a deleted gid again reuses its intent. The column `tombstone` then keeps the old values, so that they can be
+put back if the new submission does not take place.
 """
 
 from collections.abc import Iterable
@@ -141,8 +133,6 @@ class OperationIntent(models.Model):
             models.UniqueConstraint(fields=["delete_operation_id"], name="intent_delete_operation_id_unique"),
             at_least("intent_gid_positive", "gid", limits.GID_MIN),
             is_member("intent_state_known", "state", IntentState.values),
-            # DELETING is DELETE_PENDING and DELETED. HAS_TASK is every state but DELETED. NOT_CERTAIN is RESERVED,
-            # SUBMITTING and UNKNOWN.
             exactly_when(
                 "intent_delete_operation_id_iff_deleting", "delete_operation_id", condition=_state_in(DELETING)
             ),

@@ -1,10 +1,4 @@
-"""Models of the records that belong to intents: metering, favourites, reports, notifications, recovery runs.
-
-A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download. A *generation*
-is one life of a gid, from creation to deletion, and has its own operation id. A submission is *certain* once the
-upstream, an external service, is known to have accepted it. *Metering* adds a certain submission to its requester's
-usage. *Storage nodes* are the machines that download and keep the files, and they send the reports.
-"""
+"""Models of the records that belong to intents: metering, favourites, reports, notifications and recovery runs."""
 
 from django.db import models
 from django.db.models import Q
@@ -20,8 +14,7 @@ from tasks_app.models import Namespace
 from tasks_app.models.constraints import at_least, in_range, is_member, only_when
 
 WEEK_LENGTH = len("2026-W48")
-# The statuses that a notification can have. SUBMITTING is never announced. The last two are not statuses of a row: they
-# say that the download was deleted, or was removed because it had never been submitted.
+# SUBMITTING is never announced. The last two statuses say that the row no longer exists.
 _NOTIFIED = [
     *(choice for choice in STATUS_CHOICES if choice[0] != DisplayStatus.SUBMITTING),
     ("DELETED", _("Deleted")),

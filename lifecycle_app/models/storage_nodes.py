@@ -1,4 +1,4 @@
-"""The model of storage nodes, the machines that download and keep files."""
+"""The model of storage nodes."""
 
 from django.db import models
 

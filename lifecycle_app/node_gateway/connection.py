@@ -1,12 +1,7 @@
-"""Serves the connection of one *storage node*, a machine that downloads and keeps files.
+"""Serves the connection of one storage node.
 
-The transport, TCP or a WebSocket, passes the received bytes to `feed`. The connection's own task, `run`, gives them to
-the *session* (`NodeSession`), which is the protocol's state machine and does no I/O. The session returns events, such
-as the node's identity or a *report* on its downloads. `run` handles each event, and then sends the session's output. So
-the next frame is read only after the previous report was committed and acknowledged.
-
-The *gateway* tracks all connections of this process. From any thread, it calls `deliver` with *commands* to download or
-delete something, and `close` to end the connection.
+The transport passes received bytes to `feed`. The connection's own task, `run`, gives them to a `NodeSession` and
+handles its events in turn. So the next frame is read only after the previous report was committed and acknowledged.
 """
 
 from __future__ import annotations
@@ -103,13 +98,10 @@ class NodeConnection:
         self._spawn_threadsafe(lambda: self._send_commands(commands))
 
     def close(self, reason: CloseReason, detail: str) -> None:
-        """Asks the event loop to end the connection, and returns at once."""
         self.is_closing = True
         self._spawn_threadsafe(lambda: self._end(reason, detail))
 
     def _spawn_threadsafe(self, act: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Runs `act` as a new task in the connection's event loop."""
-
         def begin() -> None:
             task = self._loop.create_task(act())
             self._tasks.add(task)  # the event loop keeps only weak references to tasks
@@ -121,7 +113,6 @@ class NodeConnection:
     # -- The connection's own task
 
     async def run(self) -> None:
-        """Serves the connection until either side ends it."""
         try:
             await self._flush()
             while self._session.state is not SessionState.CLOSED:
@@ -172,7 +163,6 @@ class NodeConnection:
         return []
 
     async def _identify(self, identity: Identity) -> list[Event]:
-        """Authenticates the node and records its connection, or closes the session with the reason for refusing it."""
         name, token, owner = identity.name, identity.token, self._gateway.owner
         try:
             principal = self._principal
@@ -196,7 +186,6 @@ class NodeConnection:
         return self._session.accept(now=time.monotonic())
 
     async def _negotiated(self, connected: Connected, protocol: StorageProtocol) -> list[Event]:
-        """Records the protocol version, or closes the session if the node has opened a newer connection meanwhile."""
         try:
             is_current_connection = await self._run(lambda: storage_nodes.negotiated(connected, protocol))
         except UNAVAILABLE_ERRORS:
@@ -215,7 +204,6 @@ class NodeConnection:
             self._session.acknowledge(report_id=report.report_id, result=result)
 
     async def _send_commands(self, commands: Sequence[Command]) -> None:
-        """Writes the commands, unless the session has closed, and then lets the gateway deliver more."""
         if self.protocol is not None:
             for command in commands:
                 self._session.command(command)
@@ -242,15 +230,13 @@ class NodeConnection:
                 await self._transport.send(data)
 
     async def _finish(self) -> None:
-        """Cleans up when `run` ends: closes the transport, logs the reason and records the disconnect."""
         self._has_run_ended = True
         self._gateway.set_buffered(self, 0)
         while not self._inbox.empty():
             self._inbox.get_nowait()  # unblocks `feed`, because the inbox is no longer read
         closed = self._close_event
         reason, detail = (None, "the storage node disconnected") if closed is None else (closed.reason, closed.detail)
-        # The session's `close` requires a reason even if the node has simply left. PROTOCOL is only a placeholder:
-        # it goes into the returned event, which is discarded.
+        # `close` requires a reason even if the node has simply left. PROTOCOL only goes into the discarded event.
         self._session.close(reason or CloseReason.PROTOCOL, detail)
         await self._transport.close(reason, detail)
         telemetry.node_closed(self._name, self.peer, reason, detail)

@@ -1,11 +1,7 @@
-"""Tracks the connections of *storage nodes*, the machines that download and keep files, and sends them commands.
+"""Tracks this process's connections of storage nodes, over TCP and WebSocket, and sends them commands.
 
-There is one gateway per process, for both TCP and WebSocket. A transport calls `admit` for a new connection, and
-`ended` when it is over. Once the node has authenticated, its connection calls `register`, and is then *identified*.
-
-A *command* tells a node to download or delete something, and any server can commit one. So from the first connection
-on, a thread polls for commands twice a second, and immediately after a commit in this process. The same thread closes
-the connections that were replaced or have lost their credential.
+Any server can commit a command, so a thread polls for them twice a second, and at once after a local commit. It also
+closes the connections that were replaced or have lost their credential.
 """
 
 from __future__ import annotations
@@ -34,11 +30,7 @@ TOO_MANY = "too many connections"
 
 
 class NodeGateway:
-    """The storage node connections of this process, with the thread that delivers their commands.
-
-    At startup, a server tries a *recovery*, which resolves the downloads that crashed servers left open. Call `open()`
-    only after that; `order` checks it. `owner` is the identity of this process, and `load` says if it is overloaded.
-    """
+    """The storage node connections of this process. A connection is *identified* once its node has authenticated."""
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
 
@@ -46,7 +38,7 @@ class NodeGateway:
         self._load = load
         self.owner = owner
         self.order = order
-        # This pool does the connections' database work. Each connection has at most one job in it at a time.
+        # Each connection has at most one job in this pool at a time.
         self.pool = BoundedPool(
             "orbit-nodes",
             threads=POOL_THREADS,
@@ -71,7 +63,6 @@ class NodeGateway:
         NodeGateway.current = self
 
     def close(self) -> None:
-        """Ends delivery and every connection."""
         NodeGateway.current = None
         self._stopping.set()
         self._delivery_needed.set()
@@ -173,7 +164,6 @@ class NodeGateway:
         largest.close(CloseReason.TRY_LATER, "too much data is buffered in incomplete frames")
 
     def identified(self) -> dict[Connected, NodeConnection]:
-        """Returns a snapshot of the authenticated connections."""
         with self._lock:
             return dict(self._identified.values())
 

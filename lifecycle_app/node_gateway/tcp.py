@@ -1,9 +1,4 @@
-"""The TCP endpoint of storage nodes (`ORBIT_NODE_ADDR`, `manage.py orbit_node_gateway`).
-
-A *storage node* is a machine that downloads and keeps the files. This module only moves the bytes. `NodeConnection`
-speaks the protocol and authenticates the node. The *gateway* tracks this process's connections, and limits their
-number. It is opened after the startup recovery, which resolves the submissions that crashed servers left open.
-"""
+"""The TCP endpoint of storage nodes (`ORBIT_NODE_ADDR`, `manage.py orbit_node_gateway`). It only moves the bytes."""
 
 import asyncio
 import contextlib
@@ -104,7 +99,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
         with contextlib.suppress(OSError):  # treat a connection reset as EOF
             while data := await reader.read(READ_BYTES):
                 await connection.feed(data)
-        await connection.feed(None)  # None reports the disconnect.
+        await connection.feed(None)
 
     reading = asyncio.create_task(read())
     try:

@@ -1,4 +1,4 @@
-"""Encodes and decodes the frames that Orbit exchanges with storage nodes, the machines that download and keep files.
+"""Encodes and decodes the frames that Orbit exchanges with storage nodes.
 
 A frame is `[type 1 byte][length 4 bytes, big endian][JSON, UTF-8]`.
 
@@ -76,15 +76,12 @@ def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType
 
 
 class FrameDecoder:
-    """Buffers received bytes and splits them into frames."""
-
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._at = 0  # where the next frame begins
 
     @property
     def buffered(self) -> int:
-        """The number of received bytes that are not yet part of a returned frame."""
         return len(self._buffer) - self._at
 
     def feed(self, data: bytes) -> None:

@@ -1,11 +1,7 @@
 """Encodes the messages that Orbit sends to storage nodes, and parses the ones that it receives.
 
-A *storage node* is a machine that downloads and keeps files. After the two sides have exchanged their identities and
-versions, Orbit sends *commands*, and the node sends *reports*. Both name a download by an integer, its *gid*. The
-protocol's own names call a download a gallery.
-
-Version 2 adds acknowledgements, and an *operation id* that tells two requests for one gid apart. A *legacy* node speaks
-the earlier protocol and rejects unknown fields, so no field may be added to the frame types that it knows (0 to 9).
+Version 2 adds acknowledgements and operation ids. A legacy node rejects unknown fields, so no field may be added to
+the frame types that it knows (0 to 9).
 
 The server ignores unknown fields, because other node implementations add their own state to an entry. It does reject a
 known name with a different spelling (`operationIDs`), or it would acknowledge a report that it has not understood.
@@ -38,8 +34,6 @@ FEATURES_MAX = 64
 
 @dataclass(frozen=True)
 class Identity:
-    """A storage node's first message, with its name and token."""
-
     name: str
     token: str = field(repr=False)  # it must not reach a log by way of a traceback
 
@@ -58,11 +52,7 @@ class ReportedTask:
 
 @dataclass(frozen=True)
 class TaskReport:
-    """A node's report on its downloads.
-
-    The acknowledgement names `report_id`. `revision` rises with each report, so that a late one can be recognized.
-    Both are None in a legacy node's report, which is not acknowledged.
-    """
+    """A node's report. `report_id` and `revision` are None for a legacy node, whose reports are not acknowledged."""
 
     report_id: str | None
     revision: int | None
@@ -71,8 +61,6 @@ class TaskReport:
 
 @dataclass(frozen=True)
 class Command:
-    """An order to a storage node to download or delete a gid."""
-
     action: CommandAction
     gid: int
     name: str
@@ -80,7 +68,6 @@ class Command:
 
 
 def build_greeting(site_name: str) -> bytes:
-    """Encodes the server's first two frames: its identity, and the hello that names its version and features."""
     hello = _frame(FrameType.PROTOCOL_HELLO, protocolVersion=PROTOCOL_VERSION, features=[RELIABLE_TASK_FEATURE])
     return _frame(FrameType.IDENTITY, name=site_name, token="") + hello
 
@@ -207,7 +194,6 @@ def _report(document: JsonNode) -> TaskReport:
 
 
 def _legacy_status(document: JsonNode) -> TaskReport:
-    """Reads only the gid and status of each entry, and ignores any other fields."""
     tasks = []
     for entry in _entries(_Members(document, "galleryTasks")):
         if not entry.has("status"):

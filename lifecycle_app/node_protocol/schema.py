@@ -1,15 +1,6 @@
 """The published description of the node protocol v2 (AsyncAPI 3.1 with JSON Schema 2020-12).
 
-`/v1/node-asyncapi.json` serves `node_asyncapi()`. It is built from the codec's limits and enums, and the tests check it
-against the messages that the codec builds, accepts and rejects.
-
-The server's messages allow no additional fields. A node's messages do, because other node implementations add their own
-state to an entry. Those fields are ignored.
-
-A *node* here is a storage node, a machine that downloads and keeps files, and the *site* is the server. A *gid* is the
-integer that identifies a download, which the protocol calls a gallery. The site sends *commands* to download or delete
-one, and the node sends *reports* with one entry for each download. A *legacy* node speaks the protocol before version
-2. The *codec* is `messages.py`, which encodes and parses the messages.
+It is built from the limits and enums of the codec, `messages.py`. The protocol calls the server the *site*.
 """
 
 from typing import Final
@@ -120,7 +111,6 @@ def _description() -> str:
 
 
 def _values() -> dict[str, Schema]:
-    """Returns the schemas of single values, which the messages refer to by name."""
     printable = "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
     node_name = (
         "Printable characters, with no leading or trailing space. A new connection replaces an existing one with "
@@ -141,7 +131,6 @@ def _values() -> dict[str, Schema]:
 
 
 def _from_node() -> dict[str, Schema]:
-    """Returns the schemas of a node's messages. `open_object` takes the required members, then the optional ones."""
     token = {
         "type": ["string", "null"],
         "maxLength": codec.TOKEN_LENGTH_MAX,
@@ -199,7 +188,6 @@ def _from_site() -> dict[str, Schema]:
 
 
 def _closed(**required: Schema) -> Schema:
-    """Returns the schema of an object with exactly these members."""
     return exact_object(required)
 
 
@@ -213,7 +201,6 @@ def _channel(description: str, messages: _Messages) -> Schema:
 
 
 def _receive(name: str) -> Schema:
-    """Returns the AsyncAPI operation that receives this message. Only a report has a reply."""
     operation = {"action": "receive", **asyncapi.on("node", name), "security": asyncapi.SECURITY}
     return {**operation, "reply": asyncapi.on("site", "report_ack")} if name == "report" else operation
 

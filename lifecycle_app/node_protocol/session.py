@@ -4,9 +4,8 @@
                             |                        `--5 s without one--> LEGACY
                             `--close()--> CLOSED       (any fault closes, once, with one Closed event)
 
-A *storage node* is a machine that downloads and keeps files. It connects over TCP or a WebSocket. For both, the caller
-passes incoming bytes to `receive`, acts on the events, sends `take_output()`, and calls `tick` when `deadline` has
-passed. While the caller authenticates a node, further frames are buffered. After a Closed event, input is ignored.
+The caller passes incoming bytes to `receive`, acts on the events, sends `take_output()`, and calls `tick` when
+`deadline` has passed. While the caller authenticates a node, further frames are buffered.
 """
 
 from dataclasses import dataclass
@@ -166,10 +165,7 @@ class NodeSession:
         return events
 
     def _ignores(self, frame_type: FrameType) -> bool:
-        """Whether a frame is ignored: a reserved type, or a hello after the node was taken for a legacy one.
-
-        A late hello cannot change the protocol, because legacy commands may already have been sent.
-        """
+        # A late hello cannot change the protocol, because legacy commands may already have been sent.
         is_late_hello = frame_type is FrameType.PROTOCOL_HELLO and self.state is SessionState.LEGACY
         return is_late_hello or frame_type in RESERVED_TYPES
 

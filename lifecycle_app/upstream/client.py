@@ -8,10 +8,6 @@ effect and must never be repeated: it makes one request and classifies the respo
     4xx                                                      REFUSED
     anything else: 5xx, a redirect, another 2xx, a body      UNKNOWN
     that is not a JSON object, timeout, connection error
-
-The *upstream* is the external service that downloads are submitted to. A *gid* is the integer that identifies a
-download. A *generation* is one life of a gid, from creation to deletion, and has its own operation id. *Evidence* is
-what an operator is shown about a call.
 """
 
 from dataclasses import dataclass, field
@@ -131,7 +127,6 @@ def configured_upstream() -> Upstream | None:
 
 
 def classify_submit(answer: CallResult) -> SubmitResult:
-    """Applies the table in the module's docstring."""
     if answer.status in range(400, 500):
         # the status code is enough to establish a rejection, even if the body is unreadable
         return SubmitResult.REFUSED
@@ -141,7 +136,6 @@ def classify_submit(answer: CallResult) -> SubmitResult:
 
 
 def evidence_of(request: str, answer: CallResult) -> Evidence:
-    """Builds the evidence of one call for an operator. It has the method and path; the host is in the settings."""
     evidence: Evidence = {"request": request, "elapsed_ms": answer.elapsed_ms}
     if answer.status is not None:
         evidence["status"] = answer.status

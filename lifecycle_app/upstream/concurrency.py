@@ -2,8 +2,6 @@
 
 When all slots are taken, a caller waits for one only if the upstream is responding quickly. A thread that waits for a
 slot is as unavailable to other requests as one that waits for the upstream.
-
-The *upstream* is the external service that downloads are submitted to.
 """
 
 import threading

@@ -1,7 +1,6 @@
 """Admin pages of workers: their status, queues, versions and handlers, and the tasks that they own.
 
-Each row is a `WorkerSession`. Importing this module also adds two tiles to the dashboard, and registers lookups for the
-admin pages of `tasks_app`, which may not import this app.
+Importing this module also registers tiles and lookups with the admin pages of `tasks_app`, which may not import it.
 """
 
 import json
@@ -88,7 +87,6 @@ filters.register_session_lookup(_sessions_of)
 
 
 def _workers_with(credential_id: str) -> list[str]:
-    """Returns the names of the workers that are connected with a credential."""
     sessions = WorkerSession.objects.filter(credential_id=credential_id, connection_id__isnull=False)
     return list(sessions.order_by("worker_name").values_list("worker_name", flat=True))
 
@@ -203,8 +201,7 @@ DRAIN = AdminAction(
     right=Right.DRAIN,
     run=_drain,
     applies_to=lambda session: session.connection_id is not None and session.drain_requested_at is None,
-    # The action is refused if this text has changed since the form was shown, so that a drain that was meant for an
-    # earlier connection does not reach a later one.
+    # The action is refused if this text has changed, so that a drain does not reach a later connection.
     seen=lambda session: f"{session.node_id} · {session.connected_at:%Y-%m-%d %H:%M:%S}",
 )
 
@@ -219,7 +216,6 @@ def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
 
 
 def _is_celerys_own(name: str, version: str) -> bool:
-    """Whether the handler is one of Celery's built-in tasks, such as `celery.chord_unlock`."""
     return version == celery_calls.VERSION and name.startswith("celery.")
 
 
@@ -263,7 +259,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         css = {"all": ("orbit/workers.css",)}
 
     def get_queryset(self, request: Any) -> Any:
-        return filters.annotate_now(super().get_queryset(request))  # Adds `now_us`, the database's time, to each row.
+        return filters.annotate_now(super().get_queryset(request))
 
     def complete(self, rows: list[Any]) -> None:
         """Adds the queue names, running tasks and lost leases to a page of sessions, with one query for each."""
@@ -284,7 +280,6 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return columns.clipped(session.worker_name)
 
     def status(self, session: Any) -> str:
-        """Renders the session's status as a badge, for the list and the worker's own page."""
         heartbeat_age_us = session.now_us - from_datetime(session.seen_at)
         if session.connection_id is None:
             tone, label = "neutral", _("Disconnected")
@@ -335,7 +330,6 @@ class WorkerSessionAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Last heartbeat"))
     def last_sign(self, session: Any) -> str:
-        """Renders the age of the session's last heartbeat. Only a connected session is expected to have a new one."""
         return filters.heartbeat_age(session.seen_at, session.now_us, is_expected=session.connection_id is not None)
 
     def panel(self, target: WorkerSession, operator: Operator) -> dict[str, Any]:
@@ -357,7 +351,6 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "slots": _slots_text(running_per_session(queue_ids).get(target.pk, 0), target.capacity),
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
-            # Pairs of an owned task and a preview of its call, which is built from the start of its payload.
             "held": calls.with_calls(
                 calls.with_payload_start(first_tasks, may_read=operator.may(rights.Right.READ_PAYLOAD))
             ),
@@ -369,6 +362,5 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         }
 
     def _workers_url(self, handler: str, version: str) -> str:
-        """Returns the URL of the list of connected workers that have this version of the handler."""
         query = urlencode({"handler_name": handler, "handler_version": version, "connected": "1"})
         return f"{self.address('changelist')}?{query}"

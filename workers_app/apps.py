@@ -11,7 +11,6 @@ class WorkersAppConfig(AppConfig):
         from tasks_app.domain.upkeep.observation import register_attention_kind
         from workers_app.connected_workers import connected_workers, silent_workers
 
-        # `tasks_app` may not import this app, so it is given these functions. The first helps to explain why a task
-        # waits, and the second reports the workers whose heartbeats have stopped.
+        # `tasks_app` may not import this app, so it is given these functions.
         register_worker_lookup(connected_workers)
         register_attention_kind("silent_workers", silent_workers)

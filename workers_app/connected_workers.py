@@ -1,7 +1,4 @@
-"""Reads which workers are connected to any server and accept tasks, and which tasks have no worker to run them.
-
-The admin pages, the API, the explanations of why a task waits, and `claiming/peers.py` use it.
-"""
+"""Reads which workers are connected to any server and accept tasks, and which tasks have no worker to run them."""
 
 import json
 from collections.abc import Collection, Sequence
@@ -28,8 +25,7 @@ from workers_app.models import WorkerSession
 def connected_workers(*namespace_ids: str) -> list[Worker]:
     """Returns the connected sessions that have capacity, are not draining, and have a recent heartbeat.
 
-    A server updates the heartbeat of its sessions every few seconds. The sessions of a killed server stay in the table
-    for several minutes and must not be counted as free slots.
+    The sessions of a killed server stay in the table for several minutes, and must not be counted as free slots.
     """
     with reading() as tx:
         now_us = tx.now_us
@@ -112,9 +108,6 @@ class _Silent(NamedTuple):
 def silent_workers(tenants: Tenants = None) -> AttentionSummary:
     """Returns these applications' sessions that are marked as connected but have no recent heartbeat.
 
-    `tenants` is None for all applications. The summary has the number of sessions, their oldest heartbeat, and the
-    names of their applications.
-
     The admin site calls the sessions unresponsive. They are unrelated to the workers of `claiming/silent_workers.py`.
     """
     with reading() as tx:
@@ -149,12 +142,11 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
             is_paused = (handler.namespace_id, handler.handler) in paused
             if not is_paused and (handler.handler, handler.handler_version) not in can_run:
                 labels.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
-    # The summary has a count, no time for the oldest item, and the names to show.
     return AttentionSummary(len(labels), None, tuple(labels))
 
 
 def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:
-    """Returns the handler ids of the queue's claimable tasks, which are those in the lanes OPEN and KEYED."""
+    """Returns the handler ids of the queue's claimable tasks."""
     if queue.unfinished > statistics.LONG_QUEUE:
         # `DISTINCT` would read every task. This takes one seek for each (lane, handler, tier) instead.
         groups = ready_groups(tx, queue.pk)

@@ -29,10 +29,7 @@ class _Refused(Exception):
 
 
 class WorkerConsumer(AsyncWebsocketConsumer):
-    """Serves one worker's socket.
-
-    The protocol is in `WorkerConnection`, which gets each frame from `receive` and answers through `send` and `close`.
-    """
+    """Serves one worker's socket, as the transport of a `WorkerConnection`."""
 
     def __init__(self, hub: WorkersHub) -> None:
         super().__init__()
@@ -40,7 +37,6 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         self._connection: WorkerConnection | None = None  # Stays None if the handshake is refused.
 
     async def connect(self) -> None:
-        """Authenticates the worker, accepts its socket and adds it to the hub."""
         try:
             principal = await self._admit()
         except _Refused as refused:
@@ -52,7 +48,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         if not has_room:
             # Delay the refusal below, because the worker would answer an immediate one by reconnecting immediately.
             await asyncio.sleep(limits.REFUSAL_SECONDS)
-        address = (self.scope.get("client") or ("", 0))[0]  # `client` is (host, port), if it is known.
+        address = (self.scope.get("client") or ("", 0))[0]
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
             # The socket is served even if its Host header is not allowed. `welcome` warns that HTTP calls will fail.
@@ -62,15 +58,11 @@ class WorkerConsumer(AsyncWebsocketConsumer):
             self._connection.end(CloseCode.NODE_FULL, reason)
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
-        """Passes a frame to the connection, which treats a binary frame as a protocol error.
-
-        It waits while too many messages are unanswered, so that a worker cannot send faster than the server answers.
-        """
+        """Waits while too many messages are unanswered, so that a worker cannot send faster than it is answered."""
         assert self._connection is not None
         await self._connection.received(text_data)
 
     async def disconnect(self, code: int | None, by_socket: Closure | None = None) -> None:
-        """Removes the worker from the hub, and releases the tasks that were reserved for it."""
         if self._connection is not None:
             await self._connection.lost(by_socket)
 

@@ -1,11 +1,4 @@
-"""Reads the newest events for `event_tail.py`, which turns other servers' commits into hints.
-
-While there are few events, `read_all` reads them all. While there are many, `read_matching` reads only those that the
-server is waiting for, which its `Interest` lists. That statement is a UNION of three kinds of select:
-
-- `_by_task`: the events of single tasks, such as those that this server's workers own;
-- `_by_time`: the newest events, filtered by queue, namespace or application;
-- a summary of all events, which tells the caller where to continue and whether there are still many.
+"""Reads the newest events for `event_tail.py`: all of them, or only those of a server's `Interest`.
 
 A hint needs three *details* that an event's row lacks: the application, the handler if the task is still ready, and the
 resource key that the task may have freed. They cost subqueries, so they are read only when necessary.
@@ -77,8 +70,6 @@ class Interest(NamedTuple):
 
 
 class Window(NamedTuple):
-    """The result of one read."""
-
     events: list[TailEvent]  # oldest first
     newest_id: str  # also of the events that were left out; empty if there are none
     is_busy: bool  # there were at least `BUSY_EVENTS` events, including those that were left out
@@ -133,9 +124,8 @@ def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condi
     select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
     if hint:  # an SQL index hint, which is empty on PostgreSQL
         return f"{select} AND e.event_id > %s AND e.task_id IN ({placeholders(task_ids)})", [after, *task_ids]
-    # PostgreSQL has no index hints, and with old statistics it would prefer the primary key. So the condition "this
-    # task's events after `after`" is written as a range that only `event_of_task` can serve. `for_each` runs the select
-    # once per task, with the task's id as both `first` and `last`. `OFFSET 0` keeps the planner from making it a join.
+    # PostgreSQL has no index hints, and with old statistics it would prefer the primary key. The condition is a range
+    # that only `event_of_task` can serve, run once per task. `OFFSET 0` keeps the planner from making it a join.
     select += " AND (e.task_id, e.event_id) > ({first}, {after}) AND e.task_id <= {last} OFFSET 0"
     return tx.dialect.for_each(select, ("first", "after", "last"), [(task_id, after, task_id) for task_id in task_ids])
 
@@ -146,7 +136,6 @@ def _by_time(after: str, interest: Interest) -> list[Query]:
     It filters the newest events in the database, because no index has them by queue.
     """
     of_applications = "SELECT namespace_id FROM orbit_namespace WHERE application_id IN ({})"
-    # Each `{}` is filled with the placeholders for its ids. A condition without ids is left out.
     conditions = [
         (interest.polled_namespaces, "e.namespace_id IN ({})"),
         (interest.limited_queues, f"{_FREES_PERMIT} AND e.queue_id IN ({{}})"),

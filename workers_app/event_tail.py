@@ -9,10 +9,6 @@ worker may be waiting for its permit.
 
 By the time of the poll, the server that accepted a task has usually claimed it. So an event announces work only if its
 task is still ready.
-
-An `Interest` lists the tasks, queues and namespaces that a server is waiting for. While there are many events, the
-server reads only those that match, so that it does not pay for other servers' tasks. An event's *details* are its
-application, handler and resource key, which cost subqueries to read.
 """
 
 import time
@@ -68,7 +64,6 @@ class EventTail:
         If there are more than `ROWS_MAX`, the oldest are skipped: a server that busy is claiming anyway.
         """
         look_back_us = OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US
-        # Event ids are ordered by time, so this is the smallest id that an event of that moment can have.
         floor = ids.id_floor(now_us - look_back_us)
         with reading() as tx:
             if self._after is None:
@@ -103,8 +98,8 @@ class EventTail:
             self._seen[event.event_id] = None
             if len(self._seen) > ROWS_MAX * 4:  # Remember the events of a few full reads.
                 self._seen.popitem(last=False)
-            # These two hints stop an attempt. They are published even if this process made the commit, which is
-            # harmless, because a connection ignores duplicates. The later hints are only for other processes' commits.
+            # These two hints stop an attempt, so they are published even for this process's commits. A connection
+            # ignores duplicates.
             if event.type == EventType.CANCEL_REQUESTED:
                 hints.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
             if event.state in (TaskState.CANCELED, TaskState.EXPIRED):
@@ -120,7 +115,6 @@ class EventTail:
         return hints
 
     def _is_own(self, event: TailEvent) -> bool:
-        """Whether this process has recently committed the change that the event records."""
         return time.monotonic() - self._own.get((event.task_id, event.state), float("-inf")) < OWN_SECONDS
 
 

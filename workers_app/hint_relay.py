@@ -15,11 +15,10 @@ class HintRelay:
     """Listens to `tasks_app.runtime.hints` from `start` to `stop` and calls its subscribers in the loop."""
 
     def __init__(self) -> None:
-        # The next two attributes are not used here. The relay carries them because the hub and the long polls share it.
+        # The relay carries the next two attributes only because the hub and the long polls share it.
         # `polled_ids("task")` returns the tasks that long polls wait for, and `polled_ids("events")` the namespaces.
-        # The server sets this function, and the hub calls it to choose the events to read.
         self.polled_ids: Callable[[str], Collection[str]] = lambda kind: ()
-        self.pace = PollPace()  # Decides when to poll for other processes' events.
+        self.pace = PollPace()
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)
         self._subscribers: list[Callable[[Hint], None]] = []
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -40,10 +39,6 @@ class HintRelay:
         self._loop = None
 
     def dispatch(self, hint: Hint, *, exclude: Callable[[Hint], None] | None = None) -> None:
-        """Calls the subscribers, apart from `exclude`.
-
-        The hub calls this for the hints that it reads from other servers' events, and excludes its own subscriber.
-        """
         for subscriber in self._subscribers:
             if subscriber != exclude:
                 subscriber(hint)

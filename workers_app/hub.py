@@ -1,19 +1,12 @@
 """Manages the workers that are connected to one server, and the timers of their connections.
 
-The hub has the server's dispatcher and thread pools, and passes hints on to the sessions. `consumers.py` adds the
-connections. There are three timers:
+There are three timers:
 
 - `_tick`, every 100 ms unless the server is quiet: leases, deadlines and timeouts that have passed, and other servers'
   events;
 - `_watch`, every second: sessions that were taken over, credentials that are no longer valid, paused queues and due
   inquiries;
 - `_scan`, every scan cycle: room for urgent tasks, and work in the queues that no claim has tried in this cycle.
-
-The server is *quiet* if nothing has happened lately, and the database will announce the next event. The *event tail*
-reads other servers' events. It is *busy* if its last read found many, and then reads only those that this server needs.
-
-When the server shuts down, the hub notifies every worker, waits, and then closes the connections with
-the code 1012 (service restart).
 """
 
 import asyncio
@@ -62,9 +55,8 @@ TAKEN_OVER = "the session was resumed on another connection"
 class WorkersHub:
     """Serves the role `workers` in a server.
 
-    The server (`orbit_project.serving.node`) calls `start`. At shutdown it calls `begin_drain`, waits a limited time
-    for `is_drained`, and calls `stop`. The connections use the hub as their `node`, for its pools, clock and
-    dispatcher. `admit_claim` is the server's throttle for the claims of each application.
+    At shutdown, the server calls `begin_drain`, waits a limited time for `is_drained`, and calls `stop`. `admit_claim`
+    is the server's throttle for the claims of each application.
     """
 
     name = "workers"
@@ -105,7 +97,7 @@ class WorkersHub:
         )
         self._yields = Yields(dispatcher=self.dispatcher, pool=self.claim_pool, load=load)
         self._relay = relay
-        self.pace = relay.pace  # Knows whether the server is idle, and whether it must poll for events.
+        self.pace = relay.pace
         self._tick_timer = self.pace.timer()
         self._tail = EventTail(load)
         self._connections: dict[str, WorkerConnection] = {}
@@ -123,7 +115,6 @@ class WorkersHub:
 
     async def start(self) -> None:
         self._relay.subscribe(self._on_local_hint)
-        # Let the transactions that accept tasks also claim them for waiting workers. This returns the unsubscriber.
         self._stop_granting_claims = immediate_claim.subscribe(ClaimsForNewWork(self.dispatcher))
         self._timers = [
             asyncio.create_task(self._keep_ticking()),
@@ -154,7 +145,6 @@ class WorkersHub:
         return sum(session.owned.running for session in self._sessions())
 
     async def stop(self) -> None:
-        """Closes the remaining connections, and then the timers and the thread pools."""
         self.begin_drain()
         self._stop_granting_claims()
         for connection in list(self._connections.values()):
@@ -195,7 +185,6 @@ class WorkersHub:
         return True
 
     def connect(self, *, principal: Principal, address: str, transport: Transport) -> WorkerConnection:
-        """Adds the connection of a socket that `consumers.py` has accepted. It has no session until its `hello`."""
         connection = WorkerConnection(
             connection_id=ids.new_id(process_now_us()),
             principal=principal,
@@ -211,14 +200,12 @@ class WorkersHub:
         return connection
 
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
-        """Gives the session to `connection`, and closes the connection that had it before."""
         previous = self._by_session.get(session_id)
         if previous is not None:
             previous.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
         self._by_session[session_id] = connection
 
     def forget(self, connection: WorkerConnection) -> None:
-        """Removes a connection whose socket has disconnected."""
         del self._connections[connection.connection_id]
         in_namespace = self._by_namespace[connection.principal.namespace_id]
         del in_namespace[connection.connection_id]
@@ -244,7 +231,6 @@ class WorkersHub:
     # -- Hints
 
     def _on_local_hint(self, hint: Hint) -> None:
-        """Handles a hint about a commit of this process."""
         self._tail.record_local(hint)
         if hint.kind is HintKind.CAME_DUE:
             # The task may be due because another server has expired its lease since the last tick. Ticking first marks
@@ -255,7 +241,6 @@ class WorkersHub:
         self._handle_hint(hint)
 
     def _handle_hint(self, hint: Hint) -> None:
-        """Passes a hint, of this server or another, to the sessions or the dispatcher."""
         if hint.kind is HintKind.CANCEL_REQUESTED:
             for session, attempt_id in self._owners(hint):
                 session.send_cancel(attempt_id, CancelReason.REQUESTED)
@@ -300,11 +285,9 @@ class WorkersHub:
             await logging_errors(self._tick(), "tick")
 
     def _may_pause(self) -> bool:
-        """Whether the ticks may slow down: nothing has happened lately, and no session owns an attempt."""
         return self.pace.is_quiet and not any(len(session.owned) for session in self._sessions())
 
     async def _tick(self) -> None:
-        """Handles the sessions' expired timers, updates the metrics, and reads other servers' events if that is due."""
         self.dispatcher.measure()
         now_us = self.clock.now_us()
         running = reserved = 0
@@ -327,14 +310,13 @@ class WorkersHub:
         While there are many, it reads them at every tick. But if other servers keep claiming the tasks first, those
         reads gain little, so it skips some ticks (`claiming/races.py`), unless a client's long poll is waiting.
         """
-        is_requested = self.pace.take_read()  # True after a notification, or if notifications cannot be trusted.
+        is_requested = self.pace.take_read()
         if not self._tail.is_busy:
             return is_requested
         has_long_poll = any(self._relay.polled_ids(kind) for kind in ("task", "events"))
         return has_long_poll or self.dispatcher.races.take_poll()
 
     async def _follow_events(self, now_us: int) -> None:
-        """Reads other servers' events (`event_tail.py`), and passes them on as hints."""
         skipped_queues: set[str] = set()
         interest = None
         if self._tail.is_busy:
@@ -366,7 +348,6 @@ class WorkersHub:
         return skipped
 
     def _interest(self, skipped_queues: set[str]) -> Interest:
-        """Returns which events the dispatcher, the sessions and the long polls need."""
         return self.dispatcher.interest(skipped_queues=skipped_queues)._replace(
             owned_tasks=[attempt.task_id for session in self._sessions() for attempt in session.owned],
             polled_tasks=self._relay.polled_ids("task"),
@@ -374,12 +355,10 @@ class WorkersHub:
         )
 
     async def _scan(self) -> None:
-        """Makes room for urgent tasks, and scans the queues that were skipped in this cycle."""
         self._yields.scan(self._sessions())
         await self.dispatcher.scan_unpolled_queues()
 
     async def _watch(self) -> None:
-        """Checks all sessions against the database (`session_checks.py`), and acts on the report."""
         connected = [
             session_checks.Connected(
                 connection.connection_id, connection.principal.credential_id, connection.session.offers.claimant
@@ -397,7 +376,6 @@ class WorkersHub:
         await self._close_undeclared_inquiries(report)
 
     async def _check_sessions(self, connected: list[session_checks.Connected]) -> session_checks.WatchReport:
-        """Runs the database part of `_watch` in a thread, and returns its report."""
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watch_count += 1
@@ -417,19 +395,13 @@ class WorkersHub:
     def _catch_up_on_events(self, newest_event_id: str) -> None:
         """Wakes the tick if notifications cannot be trusted, or if there is an event that it has not read."""
         if self.pace.must_poll:
-            # The listener for notifications may have frozen, and then cannot itself end the tick's long wait. `resume`
-            # returns the tick to its normal interval.
+            # The listener for notifications may have frozen, and then cannot itself end the tick's long wait.
             self._tick_timer.resume()
         elif not self._tail.has_read(newest_event_id):
             self.pace.request_read()
-            self._tick_timer.hurry()  # Ticks at once.
+            self._tick_timer.hurry()
 
     async def _close_undeclared_inquiries(self, report: session_checks.WatchReport) -> None:
-        """Closes a batch of the inquiries that would never be answered.
-
-        Such an inquiry asks whether a task that was restored from a backup has already run. This server's workers run
-        the task's handler, but none has declared a way to find that out.
-        """
         subjects = undeclared_subjects(report.due_inquiries, [session.inquiries for session in self._sessions()])
         self._just_closed_inquiries = bool(subjects)
         if subjects:
@@ -437,7 +409,6 @@ class WorkersHub:
 
 
 async def _apply_report(connection: WorkerConnection, report: session_checks.WatchReport) -> None:
-    """Announces due inquiries to one worker. Then closes or drains it, or revokes its reservations, as necessary."""
     if connection.session is None:
         return
     connection.session.announce_inquiries(report.due_inquiries)

@@ -1,7 +1,6 @@
 """The worker session model: what a worker announced, and which server it is connected to.
 
-A session outlives its connection. A worker that reconnects with its `session_id` keeps its attempts. Those attempts are
-recorded in the task rows, not in the session.
+A session's attempts are recorded in the task rows, not here.
 """
 
 from typing import Final, NamedTuple

@@ -1,8 +1,7 @@
 """Decides when a server may stop polling for events (docs/internals/decisions/notifications.md).
 
-A server learns of other processes' commits from the event table. Polling it is wasteful while nothing happens, so on
-PostgreSQL a process announces its events with a notification. `orbit_project/serving/listener.py` receives these on a
-database connection, the *listener*, and reports them here. `hub.py` runs the polls, and asks whether to read.
+Polling the event table is wasteful while nothing happens, so on PostgreSQL a process announces its events with a
+notification. The *listener* (`orbit_project/serving/listener.py`) receives these and reports them here.
 
 A server must still poll (`must_poll`) in three cases:
 
@@ -11,8 +10,7 @@ A server must still poll (`must_poll`) in three cases:
 - A poll has found events that nothing had announced (`note_events`).
 
 Otherwise it reads only when it is notified. If it also has nothing else to do, it is *quiet*, and its timers wait
-longer. `PollTimer.resume` returns a timer to its normal interval, and `hurry` ends its wait at once. All code here runs
-on the event loop.
+longer. All code here runs on the event loop.
 """
 
 import asyncio
@@ -80,7 +78,6 @@ class PollPace:
             self.expect_events()
 
     def expect_events(self) -> None:
-        """Requests a read, and keeps polling for `ACTIVE_SECONDS`."""
         self._expected_until = monotonic() + ACTIVE_SECONDS
         self.request_read()
         self.note_activity()

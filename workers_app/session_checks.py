@@ -1,8 +1,6 @@
 """Checks the sessions of a server's connections against the database. `hub.py` does so every second, in a thread.
 
-This is how a server learns what other processes have changed: a worker has resumed its session elsewhere, a credential
-was revoked, an operator has requested a drain or paused a queue, or an inquiry is due. The hub acts on the report. The
-check also writes the sessions' heartbeats.
+This is how a server learns what other processes have changed, such as a revoked credential or a resumed session.
 """
 
 from collections import defaultdict
@@ -26,8 +24,6 @@ SEEN_EVERY_SECONDS = 5  # the interval of the heartbeats
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """A connection that has a session."""
-
     connection_id: str
     credential_id: str
     claimant: Claimant
@@ -98,10 +94,7 @@ def _read_by_credential(
 
 
 def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
-    """Reads a credential's principal and its sessions in one statement.
-
-    The principal describes the credential's rights. It is None if workers may no longer use the credential.
-    """
+    """Reads a credential's principal, or None if workers may no longer use it, and its sessions, in one statement."""
     credential, params = principal_query(tx, credential_id)
     rows = tx.rows(
         "SELECT s.session_id, s.connection_id, s.drain_requested_at,"
@@ -143,7 +136,6 @@ def _revive(connection: Connected) -> None:
 
 
 def _unauthorised(connected: Sequence[Connected], principals: Mapping[str, Principal | None]) -> frozenset[str]:
-    """Returns the connections whose credential may no longer consume all of their queues."""
     unauthorised = set()
     for connection in connected:
         principal = principals[connection.credential_id]
@@ -170,7 +162,6 @@ def _mark_seen(session_ids: Sequence[str], now_us: int) -> None:
 
 
 def _principal_if_permitted(tx: Tx, principal_rows: Sequence[tuple[Any, ...]]) -> Principal | None:
-    """Returns the credential's principal if it may still connect and consume."""
     try:
         principal = principal_of(tx, principal_rows)
     except Unauthenticated:

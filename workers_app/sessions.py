@@ -1,9 +1,7 @@
 """Opens, resumes, closes and deletes worker sessions. `session_checks.py` checks the open ones.
 
-A *session* is a worker's record in the database. It outlives a connection, so a worker that reconnects can resume it
-and keep its attempts. A session's row names the one connection that owns it. The previous owner is closed as taken
-over (code 4409), immediately on the same server and within a second on another. A session's attempts are recorded in
-the task rows until they are released, finish or expire.
+A session's row names the one connection that owns it. When a worker resumes the session, the previous owner is closed
+as taken over, immediately on the same server and within a second on another.
 
 If it is unknown whether a commit succeeded (`on_unknown`), the transactions here run again, as they are safe to repeat.
 """
@@ -88,7 +86,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             if session is None:
                 continue
             old_and_new_queues = sorted({*json.loads(session.queue_ids), *queue_ids})
-            # Find the tasks that the session has reserved or running. While it has any, it can always be resumed.
+            # A session that still owns tasks can always be resumed.
             owned = held_by_session(tx, session_id, old_and_new_queues)
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
             if owned or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
@@ -139,7 +137,6 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
 
 
 def update_capacity(session_id: str, connection_id: str, *, capacity: int, draining: bool) -> None:
-    """Stores the values that the worker has changed since its hello."""
     session = WorkerSession.objects.filter(pk=session_id, connection_id=connection_id)
     run_transaction(lambda tx: session.update(capacity=capacity, draining=draining))
 

@@ -1,11 +1,7 @@
 """Makes room for urgent tasks in a STRICT namespace by revoking unstarted reservations of full sessions.
 
-A reservation that is revoked for this reason *yields*, and its task is queued again after a short delay. The hub asks
-for a check when an urgent task is accepted, and in each scan cycle. A transaction decides which reservations yield
-(`tasks_app/domain/tasks/claims/yields.py`).
-
-A session is *full* if it has no capacity left. A task is *urgent* if its priority is above 0, and a worker may keep
-some slots (`normal_reserved_slots`) that urgent tasks cannot use.
+A session is *full* if it has no capacity left. A task that yields is queued again after a short delay. The transaction
+in `tasks_app/domain/tasks/claims/yields.py` decides which reservations yield.
 """
 
 import asyncio
@@ -79,7 +75,6 @@ class Yields:
             self.scan([session])
 
     async def _make_room(self, session: Session) -> None:
-        """Lets the session's reservations yield to more urgent tasks, and tells the worker and the dispatcher."""
         claimant, unstarted = session.offers.claimant, session.offers.reservations_that_could_yield()
         if not unstarted:
             return
@@ -113,12 +108,9 @@ def _may_replace(new_priority: int | None, reserved_priority: int) -> bool:
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:
     """Returns how many tasks above priority 0 a check must read, given the priorities of the reservations.
 
-    `free_urgent_slots` is how many more urgent tasks the worker may own. If the worker keeps no slots for normal tasks,
-    it is None, and so is the result: there is no limit.
-
-    An urgent task needs either one of those free places or the place of another urgent reservation, so the limit is
-    their sum. A check reads only a few tasks, the most urgent first. If it read urgent tasks that cannot be placed, it
-    might never reach the normal tasks for which the worker keeps slots.
+    An urgent task needs a free urgent slot or the place of another urgent reservation. A check reads only a few tasks,
+    the most urgent first. If it read urgent tasks that cannot be placed, it might never reach the normal tasks for
+    which the worker keeps slots. None means no limit.
     """
     if free_urgent_slots is None:
         return None

@@ -1,12 +1,6 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-A connection never waits for a claim. It gets its tasks in four steps:
-
-1. The connection calls `want`, which passes its request to the scheduler.
-2. When the scheduler gives it a turn, `_begin` runs the claim's transaction in a thread of the claim pool.
-3. `_claim_committed` passes the tasks to the connection's `deliver`.
-4. If there were too few tasks, the scheduler suspends the queue until its next polling cycle. `hint` ends the
-   suspension sooner, for example when a task is submitted.
+A connection calls `want`, and later gets its tasks through `deliver`. It never waits for a claim.
 
 To save a commit, the dispatcher can lend a claim to a transaction that runs anyway: the one that finishes the worker's
 previous attempts (`combined_claim`), or the one that accepts a task for an idle worker (`claim_for_new_work`).
@@ -50,11 +44,7 @@ _TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
 
 
 class Dispatcher:
-    """Connects the claim scheduler to the connections and the database. A server has one.
-
-    `running_attempts()` counts the running attempts of each application. If two applications are equally due for a
-    turn, the one with fewer goes first. `with_work(queue_ids)` returns those that may have a claimable task.
-    """
+    """Connects the claim scheduler to the connections and the database. A server has one."""
 
     def __init__(
         self,
@@ -76,8 +66,7 @@ class Dispatcher:
         self._queues_with_work = with_work
         self._registrations: dict[str, Registration] = {}  # by connection
         self._last_claims = LastClaims(scheduler)
-        self._peers = Peers()  # Caches the workers of each namespace, on all servers.
-        # Counts the claims that lose their tasks to other servers. This server then polls for events less often.
+        self._peers = Peers()
         self.races = Races()
         # How long a task that a claim has left to other workers may wait before this worker takes it after all.
         self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
@@ -121,10 +110,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def _notice_free_slot(self, registration: Registration, capacity: int) -> None:
-        """Resumes the queues whose next task is too slow to prefetch and needs a free slot, if this worker has one.
-
-        A worker fills its slots before its reserve, so a slot is free if it wants more tasks than the reserve can take.
-        """
+        # A worker fills its slots before its reserve, so a slot is free if it wants more than the reserve can take.
         if capacity > registration.connection.reserve:
             self._last_claims.slot_freed(registration.claimant)
 
@@ -163,7 +149,6 @@ class Dispatcher:
         self._dispatch_soon()
 
     def work_found(self, queue_ids: Iterable[str]) -> None:
-        """Resumes queues that are known to have work."""
         for queue_id in queue_ids:
             self._scheduler.announce_work(queue_id=queue_id)
         self._dispatch_soon()
@@ -185,10 +170,7 @@ class Dispatcher:
         return self._last_claims.backlogged_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
-        """Returns which events of other servers can lead to a claim, apart from those of `skipped_queues`.
-
-        While there are many events, the hub reads only the ones that match.
-        """
+        """Returns which events of other servers can lead to a claim, apart from those of `skipped_queues`."""
         claimants = [registration.claimant for registration in self._registrations.values()]
         waiting = [claimant for claimant in claimants if not skipped_queues.issuperset(claimant.queue_ids)]
         queue_ids = {queue_id for claimant in waiting for queue_id in claimant.queue_ids} - skipped_queues
@@ -290,7 +272,6 @@ class Dispatcher:
     # -- The course of every claim
 
     def _begin(self, turn: ClaimTurn, run: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]]) -> ClaimRequest:
-        """Builds the request for a turn, passes it to `run`, and awaits the outcome in the background."""
         registration = self._registrations[str(turn.connection_id)]
         allocate = self._allocation_for(registration.claimant)
         request = registration.claim_request(turn, allocate, time.monotonic())
@@ -299,7 +280,6 @@ class Dispatcher:
         return request
 
     def _allocation_for(self, claimant: Claimant) -> Allocate:
-        """Returns the function that chooses a claim's tasks: by priority and queue weight, or in dispatch order."""
         if claimant.policy is Policy.STRICT:
             return Allocation(self._credits, claimant.namespace_id)
         return in_order
@@ -338,7 +318,6 @@ class Dispatcher:
     def _claim_committed(
         self, turn: ClaimTurn, connection: WorkerConnection, outcome: ClaimOutcome, began_ns: int
     ) -> None:
-        """Records a committed claim, and delivers its tasks to the connection."""
         self._report_to_scheduler(turn, outcome)
         self.races.note(connection.connection_id, outcome, expected_work=not turn.is_speculative)
         self._last_claims.record(turn, outcome)
@@ -349,7 +328,6 @@ class Dispatcher:
             connection.deliver(offers)  # A connection that has closed releases them.
 
     def _report_to_scheduler(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Tells the scheduler what the claim found, so that it can decide whether to suspend the queues."""
         # If the claim stopped before it had seen all tasks, announce work, so that the queues are not suspended.
         if outcome.may_have_more:
             for queue_id in turn.queue_ids:
@@ -383,7 +361,6 @@ class Dispatcher:
     # -- The server
 
     def measure(self) -> None:
-        """Updates the metrics of the scheduler."""
         occupancy = self._scheduler.occupancy
         telemetry.CLAIM_REQUESTS.labels(standing="waiting").set(occupancy.waiting)
         telemetry.CLAIM_REQUESTS.labels(standing="running").set(occupancy.running)
@@ -399,5 +376,4 @@ class Dispatcher:
 
     @property
     def claims_running(self) -> int:
-        """The number of claims that have not ended. A server that shuts down waits for them."""
         return len(self._running_claims.tasks)

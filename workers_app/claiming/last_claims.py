@@ -1,11 +1,7 @@
 """Remembers why claims got fewer tasks than they asked for, and announces work as soon as that reason is gone.
 
-The scheduler suspends a queue after such a claim, until the next cycle. Suppose that the queue has a backlog, but has
-reached its `max_running`. When one of its tasks ends, the next should start at once. In a queue that is simply empty,
-the end of a task changes nothing, and a claim would be wasted. Only the reason tells the two apart.
-
-The dispatcher calls `record` after each claim. It calls the later methods when a permit or a slot is freed, or when a
-worker's load changes.
+When a task ends in a queue that has reached its `max_running`, the next should start at once. In a queue that is simply
+empty, a claim would be wasted. Only the reason tells the two apart.
 """
 
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, EmptyReason
@@ -22,27 +18,21 @@ class LastClaims:
 
     def __init__(self, scheduler: ClaimScheduler) -> None:
         self._scheduler = scheduler
-        # The claim got all the tasks that it asked for. A busy server reads no events about new tasks in these queues,
-        # because the next free slot causes a claim anyway.
+        # The claim got all the tasks that it asked for.
         self.backlogged_queues: set[str] = set()
-        # The claim asked for more tasks than there were, so a worker may be idle. A transaction that accepts a task
-        # tries to claim it at once only in these queues (`new_work.py`).
+        # The claim asked for more tasks than there were, so a worker may be idle.
         self.exhausted_queues: set[str] = set()
-        # A limit may have stopped the claim. `permit_freed` resumes these, and the dispatcher asks for the events of
-        # other servers that free their permits.
+        # A limit may have stopped the claim.
         self.limited_queues: set[str] = set()
         self.limited_applications: set[str] = set()
-        # The next task's fairness key has had a slow task lately. Prefetching is meant for short tasks, so the claim
-        # left this one until the worker has a free slot.
+        # The next task's fairness key has been slow lately, so the task must not be prefetched.
         self._queues_needing_free_slot: set[str] = set()
-        # The claim had room for more tasks, but left them to less busy workers. The part of the waiting tasks that a
-        # worker may take is its *share* (`spreading.py`).
+        # The claim had room for more tasks, but left them to less busy workers.
         self._queues_left_to_others: set[str] = set()
 
     # -- What claims have found
 
     def record(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers the outcome of a committed claim."""
         is_full = len(outcome.offers) == turn.limit
         ran_out_of_tasks = len(outcome.offers) < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK)
         _set_included(self.backlogged_queues, turn.queue_ids, is_full)
@@ -80,12 +70,10 @@ class LastClaims:
             self._scheduler.announce_work(application_id=hint.application_id)
         if hint.resource_key:
             # The queues of a namespace share its resource keys, so the task that gets the permit may be in any of them.
-            # `resource_key=True` selects the workers that accept tasks with resource keys. Perhaps no task waits for
-            # the key, so the work is not certain, and a worker claims only if it has a speculative claim left.
+            # Perhaps no task waits for the key, so the work is not certain.
             self._scheduler.announce_work(namespace_id=hint.namespace_id, resource_key=True, is_certain=False)
 
     def slot_freed(self, claimant: Claimant) -> None:
-        """Resumes the claims in this worker's queues whose next task was waiting for a free slot."""
         for queue_id in self._queues_needing_free_slot.intersection(claimant.queue_ids):
             self._queues_needing_free_slot.discard(queue_id)
             self._scheduler.announce_work(queue_id=queue_id)
@@ -107,7 +95,6 @@ class LastClaims:
 
 
 def _set_included(queues: set[str], queue_ids: tuple[str, ...], is_included: bool) -> None:
-    """Adds `queue_ids` to the set, or removes them from it."""
     if is_included:
         queues.update(queue_ids)
     else:

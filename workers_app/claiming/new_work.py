@@ -1,7 +1,6 @@
 """Lets a transaction that accepts tasks also claim them for a waiting worker (`submission/immediate_claim.py`).
 
-That transaction runs in an API thread, but only the event loop may ask the scheduler for a turn. This module passes the
-question to the event loop, and the claim's outcome afterwards.
+That transaction runs in an API thread, but only the event loop may ask the scheduler for a turn.
 """
 
 import asyncio
@@ -40,7 +39,6 @@ class ClaimsForNewWork:
         try:
             if claim := self._dispatcher.claim_for_new_work(queue_id, handler_ref):
                 request, outcome = claim
-                # The accepting thread runs `request`, and then calls this function with the outcome.
                 granted = GrantedClaim(
                     request, lambda claimed: self._loop.call_soon_threadsafe(outcome.set_result, claimed)
                 )

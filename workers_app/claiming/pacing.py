@@ -1,8 +1,7 @@
-"""Limits how often a connection makes speculative claims, which look for tasks although none are expected.
+"""Limits a connection's speculative claims in each cycle (`ORBIT_SCAN_CYCLE_MS`).
 
-Time is divided into cycles (`ORBIT_SCAN_CYCLE_MS`), and a connection may make a few speculative claims in each. After
-that it is paced: until the next cycle, it claims only where work is expected. For example, an idle worker with ten
-queues polls four of them in a cycle. If a task is then submitted to a fifth, the worker still claims it at once.
+For example, an idle worker with ten queues polls four of them in a cycle, and is then paced. If a task is submitted to
+a fifth, the worker still claims it at once, because that claim expects work.
 """
 
 from workers_app.claiming.rounds import Connection, Pacing, Waitlist
@@ -37,7 +36,6 @@ class Pacer:
         return self._cycle_began + self._cycle_seconds
 
     def is_speculative(self, connection: Connection, waitlist: Waitlist) -> bool:
-        """Whether the connection's claim for this waitlist would count towards its limit."""
         if self.pacing is Pacing.LITERAL:
             return True
         return not (waitlist.expects_work or connection.has_backlog)
@@ -55,6 +53,5 @@ class Pacer:
         connection.speculative_claims += 1
 
     def use_up_claims(self, connection: Connection) -> None:
-        """Leaves the connection no speculative claims for the rest of this cycle."""
         connection.speculative_claims_cycle = self.cycle
         connection.speculative_claims = self._claims_per_cycle

@@ -1,7 +1,4 @@
-"""Reads how busy a worker's peers are: the other workers, on any server, that could run the tasks of its claim.
-
-`spreading.py` uses these figures to decide how many tasks the claim leaves to them.
-"""
+"""Reads how busy a worker's peers are, on any server, for `spreading.py`."""
 
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -19,8 +16,6 @@ _CACHED_US: Final = US_PER_SECOND
 
 
 class Slots(NamedTuple):
-    """The slots of one worker."""
-
     owned: int  # reserved and running tasks
     total: int
 
@@ -46,7 +41,6 @@ class Peers:
         self._workers: dict[str, tuple[int, list[Worker]]] = {}  # by namespace, with the time of the read
 
     def forget(self, namespace_id: str) -> None:
-        """Drops the cached workers of a namespace, because one has connected or left."""
         self._workers.pop(namespace_id, None)
 
     def demand(self, tx: Tx, claimant: Claimant, queue_ids: Collection[str]) -> Demand | None:
@@ -66,7 +60,6 @@ class Peers:
         return Demand(counts[None], slots)
 
     def _connected(self, tx: Tx, namespace_id: str) -> list[Worker]:
-        """Returns the namespace's workers, from the cache if they were read within the last second."""
         read_at, workers = self._workers.get(namespace_id, (0, []))
         if not 0 <= tx.now_us - read_at < _CACHED_US:
             workers = workers_at(tx.now_us, [namespace_id])

@@ -45,12 +45,10 @@ class PendingRequests:
         connection.state = RequestState.IDLE
 
     def complete(self, connection: Connection) -> None:
-        """Removes a request whose claim has ended."""
         self.pending.pop(connection, None)
         connection.state = RequestState.IDLE
 
     def _is_unqueued_request_due(self) -> bool:
-        """Whether a request has been unqueued since an earlier cycle."""
         if not self.unqueued:
             return False
         oldest_cycle = next(iter(self.unqueued.values()))

@@ -1,8 +1,7 @@
 """Lets a busy server poll for new tasks less often while other servers claim them first. It does no I/O.
 
-Every server that sees a task before its claim has committed claims too, and all but one lose the race and find nothing.
-The more servers there are and the slower the database is, the more work is wasted. A busy server normally polls at each
-*tick* of a 100 ms timer. After lost races it skips some ticks, until about half of its claims succeed.
+Every server that sees a task before its claim has committed claims too, and all but one lose the race. A busy server
+normally polls at each *tick* of a 100 ms timer. After lost races it skips ticks, until about half its claims succeed.
 
 Each worker's connection has its own interval, and the server polls at the shortest one, because it may be the only
 server for that worker's queues.

@@ -42,11 +42,9 @@ class WorkerConnection(Protocol):
 
 @dataclass(slots=True)
 class Registration:
-    """A registered connection, the queues and handlers that it may claim, and the rules that restrict its claims."""
-
     connection: WorkerConnection
     claimant: Claimant
-    spreading: Spreading  # leaves a share of the waiting tasks to less busy workers
+    spreading: Spreading
     silent_filter: SilentWorkerFilter | None = None  # set while the worker is silent
 
     def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float) -> ClaimRequest:
@@ -58,9 +56,8 @@ class Registration:
         else:
             # A silent worker may be frozen, so it gets only the tasks that others leave waiting, and needs no share.
             allocate = self.silent_filter.restrict(allocate, turn.queue_ids, now)
-            # It gets no slow keys either, because they could cause an endless loop of claims. A claim that will not
-            # prefetch a slow key's task is repeated at once if the worker has a free slot. But the filter may refuse
-            # every task, and then the slot stays free.
+            # Slow keys could cause an endless loop: a claim that will not prefetch a task is repeated at once if a slot
+            # is free, but the filter may refuse every task.
             slow_keys = frozenset()
             share = None
         return ClaimRequest(
@@ -78,7 +75,6 @@ class Registration:
         )
 
     def _share(self, turn: ClaimTurn, now: float) -> Share:
-        """Returns the function that limits this claim to its worker's share of the waiting tasks."""
         connection = self.connection
         own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
         return self.spreading.for_claim(turn.queue_ids, own, now, prefetches=connection.reserve > 0)

@@ -13,10 +13,6 @@ two turns of the other, however many queues and connections they have.
 
 Only what is servable takes part. A waitlist is servable if a claim may run for one of its connections now, and a queue
 if one of its waitlists is. An application needs a servable queue, and must be neither throttled nor claiming already.
-
-The classes follow these levels from the bottom up: `Connection`, `Waitlist`, `Queue` and `Application`. `waitlists.py`
-and `scheduler.py` change their fields, and then call `ApplicationRoundRobin.refresh` or `refresh_application`. For each
-claim, the scheduler calls `first` to see whose turn it is, `take` to use that turn, and `ended` afterwards.
 """
 
 from __future__ import annotations
@@ -101,7 +97,6 @@ class Connection:
 
     @property
     def eligible_waitlists(self) -> tuple[Waitlist, ...]:
-        """The waitlists that it belongs on, which depend on whether it can take an urgent task."""
         if self.urgent_capacity == 0 and self.membership.for_normal_tasks:
             return self.membership.for_normal_tasks
         return self.membership.for_any_task
@@ -132,7 +127,6 @@ def _rank(request: Request) -> tuple[bool, int]:
 
 
 def _first_of(tickets: dict[Connection, int]) -> Request | None:
-    """Returns the oldest request with a free slot, or otherwise the oldest request."""
     for request in tickets.items():
         connection, _ticket = request
         if connection.free_slots:
@@ -163,7 +157,6 @@ class Waitlist:
         self.announced_since_claim = Announced.NOTHING
 
     def claim_ended(self, *, was_full: bool, left_to_others: bool) -> None:
-        """Updates what is known about the remaining work."""
         if left_to_others:
             self.claims_that_left_tasks += 1
         else:
@@ -207,13 +200,8 @@ class Waitlist:
     def another_may_take_left_tasks(self) -> bool:
         """Whether the last claim left tasks to other workers, and one with a free slot has not yet had its turn.
 
-        The scheduler asks this at the end of a claim, before that claim's connection is back on the waitlist. Suppose
-        that A, B and C have free slots, and that each claim leaves tasks:
-
-            claim of   claims in a row   waiting   result
-            A          1                 B, C      True
-            B          2                 C, A      True, because C has not tried
-            C          3                 A, B      False
+        The claim's own connection is not back on the waitlist yet. So with three idle workers, this is true after the
+        first two claims in a row that leave tasks, and false after the third.
         """
         if not self.claims_that_left_tasks:
             return False
@@ -254,7 +242,6 @@ class Application:
     rotation: list[tuple[int, int, Queue]] = field(default_factory=list)
 
     def add_to_rotation(self, queue: Queue) -> None:
-        """Adds the queue to the rotation, unless it is already there."""
         if not queue.is_in_rotation:
             heapq.heappush(self.rotation, (queue.last_turn, queue.number, queue))
             queue.is_in_rotation = True
@@ -297,7 +284,6 @@ class ApplicationRoundRobin:
         return self.applications[name]
 
     def queue(self, application: Application, key: QueueKey) -> Queue:
-        """Returns the application's queue, and adds it if it is new."""
         if key not in application.queues:  # a new queue starts behind all others
             application.queues[key] = Queue(key, application, next(self._numbers), last_turn=application.turns)
         return application.queues[key]
@@ -328,7 +314,6 @@ class ApplicationRoundRobin:
         self.refresh_application(application)
 
     def ended(self, application: Application) -> None:
-        """Records that the application's claim has ended, so that it can take another turn."""
         application.is_claiming = False
         self.refresh_application(application)
         self.drop_if_unused(application)

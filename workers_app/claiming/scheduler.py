@@ -1,8 +1,8 @@
 """Decides which worker gets to claim tasks next, so that no tenant can crowd out another.
 
-A *claim* is a database transaction that reserves tasks for one worker. A server runs only a few at once, and shares
-them by this rule: tenants take turns, each tenant's queues take turns, and each queue serves its workers in the order
-in which they asked. A tenant gains no turns by having more queues or workers.
+A server runs only a few claims at once, and shares them by this rule: tenants take turns, each tenant's queues take
+turns, and each queue serves its workers in the order in which they asked. A tenant gains no turns by having more queues
+or workers.
 
 For example, the tenant `shop` has the workers A and B on its queue `mail`, and C on its queue `pdf`. The tenant `blog`
 has only the worker D. If every queue has a backlog and the server runs one claim at a time, the order is:
@@ -11,12 +11,7 @@ has only the worker D. If every queue has a backlog and the server runs one clai
     queue    mail   posts   pdf    posts   mail   posts   pdf    posts
     worker   A      D       C      D       B      D       C      D
 
-In the code, a tenant is an *application* and a worker is a *connection*. The scheduler has four parts:
-
-    pending_requests.py   admits a connection's request for tasks, unless the server has too many.
-    waitlists.py          lines the request up with similar ones, and suspends them all while there is no work.
-    pacing.py             limits the speculative claims, for which no work is expected, in each polling cycle.
-    rounds.py             keeps the order of turns among the requests that can be served.
+In the code, a tenant is an *application* and a worker is a *connection*.
 """
 
 from collections.abc import Hashable, Mapping
@@ -130,7 +125,6 @@ class ClaimScheduler:
         self._waitlists.remove_member(previous)
 
     def set_reserve(self, connection_id: Hashable, reserve: int) -> None:
-        """Records how many tasks the connection's worker prefetches beyond its slots."""
         self._connections[connection_id].reserve = reserve
 
     def set_throttled(self, application_id: str, *, is_throttled: bool) -> None:
@@ -217,11 +211,9 @@ class ClaimScheduler:
         return self._begin_turn(waitlist, connection)
 
     def _is_claim_due(self) -> bool:
-        """Whether a request can be served, and the server has room for another running claim."""
         return self._round_robin.has_servable_request and len(self._running) < self.limits.claims_at_once
 
     def _begin_turn(self, waitlist: Waitlist, connection: Connection) -> ClaimTurn:
-        """Marks the connection's claim as running, and uses up the turn of its application and queue."""
         self._round_robin.take(waitlist)
         is_speculative = self._pacer.is_speculative(connection, waitlist)
         if is_speculative:
@@ -317,7 +309,6 @@ class ClaimScheduler:
             raise ValueError(f"claim {turn.number} is not running")
 
     def _end_turn(self, waitlist: Waitlist, connection: Connection) -> None:
-        """Lets the application claim again, and repeats the connection's request if it wants more tasks."""
         self._round_robin.refresh([waitlist])
         self._round_robin.ended(connection.application)
         self._requests.complete(connection)
@@ -355,7 +346,6 @@ class ClaimScheduler:
         )
 
     def suspended_queues(self) -> set[str]:
-        """Returns the queues that have a suspended waitlist."""
         return {queue_id for waitlist in self._waitlists.suspended for queue_id in waitlist.key.queue_ids}
 
     def unpolled_queues(self) -> frozenset[str]:
@@ -394,7 +384,6 @@ class ClaimScheduler:
         )
 
     def _advance_cycle(self, now: float) -> None:
-        """Begins a new cycle if one is due, so that all connections can poll again."""
         is_new_cycle = self._pacer.advance(now)
         if is_new_cycle:
             self._waitlists.begin_cycle()

@@ -1,8 +1,7 @@
 """Limits a silent worker to the tasks that other workers leave waiting. No I/O.
 
-A worker is silent if it has lost a lease or a reservation, and has sent no message since. It is probably frozen, so a
-task that is offered to it waits until the reservation expires. But it may be the only worker, and the protocol does not
-require it to send anything before its next offer.
+Such a worker is probably frozen, so a task that is offered to it waits until the reservation expires. But it may be the
+only worker, and the protocol does not require it to send anything before its next offer.
 
 Every server claims for its free slots at least once per scan cycle. If a task stays claimable for a whole cycle, no
 other worker is free for it, on any server. The servers therefore need not tell each other which workers are silent.

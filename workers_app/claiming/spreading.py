@@ -1,17 +1,11 @@
 """Spreads a spike of tasks over the workers, by limiting each claim to its worker's share.
 
-Suppose that 20 slow tasks arrive at once, and that two workers have 20 free slots each. Without a limit, the first
-worker to claim would take them all while the other stays idle. With it, that worker takes its *share* of 10, and
-*leaves* the rest to the other. docs/internals/decisions/spreading.md gives the reasons.
+If 20 slow tasks arrive for two workers with 20 free slots each, the first to claim takes 10 and leaves the rest.
+docs/internals/decisions/spreading.md gives the reasons.
 
-Each claim gets a function from `Spreading.for_claim`, and calls it with the tasks that it could take (its candidates):
-
-1. Most claims take all their candidates, without reading the other workers' load. A claim checks that load only for a
-   *spike*, which is more tasks than the worker has finished in the last second, or for tasks that it has left before.
-   If the worker prefetches, the claim checks only if some candidates would have to wait in the worker's reserve.
-2. The check reads how many tasks wait and how busy the others are. `even_share` or `prefetch_share` gives the share.
-3. If a task that was left is still there after `patience_seconds`, the others are not taking it. This worker then takes
-   everything for a while.
+Most claims take all their candidates without reading the peers' load. A claim reads it only for a *spike*, which is
+more tasks than the worker has finished in the last second, for tasks that it has left before, or for tasks that would
+have to wait in its reserve.
 """
 
 from bisect import bisect_left
@@ -52,15 +46,11 @@ class Spreading:
         self._suspended_until = -inf  # Until then, claims take all their candidates.
 
     def attempts_ended(self, count: int, now: float) -> None:
-        """Records that `count` attempts of this worker have just finished, for `_is_spike`."""
         self._ended_at.extend([now] * count)
         self._forget_old_ends(now)
 
     def for_claim(self, queue_ids: tuple[str, ...], own: Slots, now: float, *, prefetches: bool = False) -> Share:
-        """Returns the function that limits one claim to this worker's share. It runs in the claim's thread.
-
-        `own` has this worker's slots, and `prefetches` says whether it has a reserve.
-        """
+        """Returns the function that limits one claim to this worker's share. It runs in the claim's thread."""
         self._forget_old_ends(now)
         ended = len(self._ended_at)
 
@@ -74,13 +64,12 @@ class Spreading:
 
             if prefetches:  # It leaves only tasks that would have to wait in its reserve.
                 may_leave = len(candidates) > own.free
-            else:  # It checks the others' load for tasks that it has left before, and for a spike.
+            else:
                 may_leave = bool(waits_of_left_tasks) or _is_spike(candidates, own.owned, ended)
             if now < self._suspended_until or not may_leave:
                 return len(candidates)
 
             count = len(candidates)
-            # Read how many tasks wait and how busy the other workers are. None means that there is no other.
             demand = self._peers.demand(tx, self._claimant, {candidate.queue_id for candidate in candidates})
             if demand is not None:
                 rule = prefetch_share if prefetches else even_share

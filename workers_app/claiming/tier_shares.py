@@ -8,9 +8,6 @@ three stages:
 2. up to a target of `limit × weight / Σ weight`, rounded down;
 3. the rest, one by one, which also passes a queue's unused share to the others.
 
-For example, with a limit of 8 and two queues weighted 3:1, each gets one task in stage 1. Stage 2 brings them up to
-their targets of 6 and 2.
-
 Within a stage, a smooth weighted round robin *picks* the queue for each task. Before a pick, every queue that has work
 gains its weight as *credit*. Of the queues that the stage allows, the one with the most credit wins, and the smaller
 queue id breaks a tie. The winner pays the sum of the weights.
@@ -37,10 +34,7 @@ Credits = dict[tuple[str, int, str], int]  # by (namespace, priority, queue); a 
 
 
 class Allocation:
-    """Shares one claim among queues. The claim calls it with its candidates, which are the tasks that it could take.
-
-    The stored credits change only when the dispatcher calls `keep`, after the commit.
-    """
+    """Shares one claim among queues. The stored credits change only when the dispatcher calls `keep`."""
 
     def __init__(self, credits: Credits, namespace_id: str) -> None:
         self._credits = credits
@@ -113,7 +107,6 @@ def _share_tier(
         picks[winner] = picks.get(winner, 0) + 1
         candidates_left[winner] -= 1
         if candidates_left[winner] == 0 and sum(picks.values()) < limit:
-            # The winner has no more candidates in this tier, so it stops competing.
             competing = _competing(candidates_left, credit)
             total_weight = sum(weights[queue] for queue in competing)
     for queue in competing:

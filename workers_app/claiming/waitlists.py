@@ -1,8 +1,7 @@
 """Groups connections into waitlists, and suspends the waitlists that have no work.
 
-Connections share a waitlist if their claims would return the same tasks. Suppose that ten identical workers wait for an
-empty queue. The first one's claim finds nothing and suspends the waitlist, so the other nine do not repeat the query.
-The waitlist resumes when work is announced for it, or when the next cycle begins.
+If ten identical workers wait for an empty queue, the first one's claim suspends their waitlist, so the other nine do
+not repeat the query. It resumes when work is announced for it, or when the next cycle begins.
 """
 
 from collections import OrderedDict
@@ -67,7 +66,6 @@ class Waitlists:
         return Membership(for_any_task=tuple(add_to((queue_id,), takes_urgent=True) for queue_id in distinct_queues))
 
     def remove_member(self, membership: Membership) -> None:
-        """Undoes `add_member`, and deletes the waitlists that have no other member."""
         for waitlist in (*membership.for_any_task, *membership.for_normal_tasks):
             waitlist.member_count -= 1
             if not waitlist.member_count:
@@ -113,7 +111,6 @@ class Waitlists:
         self._round_robin.refresh(connection.waitlists)
 
     def leave(self, connection: Connection) -> None:
-        """Takes the connection off its waitlists."""
         waitlists, connection.waitlists = connection.waitlists, ()
         self._paced.pop(connection, None)
         for waitlist in waitlists:
@@ -127,7 +124,6 @@ class Waitlists:
         self.join(connection)
 
     def of_queue(self, queue_id: str) -> Iterable[Waitlist]:
-        """Returns the waitlists that an announcement of work in this queue reaches."""
         return self._by_location.get(("queue", queue_id), {})
 
     def unpolled(self) -> list[Waitlist]:
@@ -155,9 +151,7 @@ class Waitlists:
     ) -> None:
         """Resumes the waitlists that are in all of `locations` and could run the task. No location means everywhere.
 
-        Only the waitlists of the first location are examined, so it should be the narrowest. `handler_ref` is the
-        task's handler, if that is known, and `resource_key` says that the task has a resource key. If the work
-        `is_certain`, the next claim is not speculative, so even a paced connection may make it.
+        Only the waitlists of the first location are examined, so it should be the narrowest.
         """
         candidates = self._by_location.get(locations[0], {}) if locations else self._by_key.values()
         for waitlist in tuple(candidates):

@@ -1,19 +1,8 @@
 """Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
 
-`session.py` calls the method of the same name, and sends the answer. Each message has a list of *items*, one for each
-attempt, and all five methods follow the same course:
-
-1. `_commit` answers the malformed items itself, and passes the others to a commit queue (`commit_queues.py`).
-2. The results update `owned`, the connection's record of its attempts. The answer LOST, or LEASE_LOST to a `start`,
-   means that the worker no longer has the attempt.
-
-Some messages need more:
-
-- The answer to `renew` is delayed if the worker renews far too often. The delay is longer if its application is
-  *flooding*, that is, overloads the server with more requests than can wait.
-- A `finish` may name a reservation as `next`, to start it in the slot that the finish frees.
-- A `step` or `finish` may report a success after the lease has ended. If the task has become UNKNOWN meanwhile, this
-  *late result* can still resolve it.
+The answer LOST, or LEASE_LOST to a `start`, means that the worker no longer has the attempt. A *late result* is a
+success that is reported after the lease has ended; it can still resolve a task that has become UNKNOWN. An application
+is *flooding* while it sends more requests than can wait.
 """
 
 import asyncio
@@ -74,7 +63,6 @@ class AttemptMessages:
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
-        """Starts reserved attempts."""
         starts = [StartItem(item.ref, self.starter) for item in items]
         results = await self._commit(self.queues.dispatch, starts, malformed=Answer.LEASE_LOST)
         for item, result in zip(items, results, strict=True):
@@ -128,7 +116,6 @@ class AttemptMessages:
         return results
 
     def _note_renewal(self, item: RenewItem, attempt: OwnedAttempt, *, lease_until: int, now_us: int) -> None:
-        """Records the new lease, and counts the renewal as early or on time."""
         # A renewal extends the lease by the time that has passed since the previous one. It is early if that is less
         # than 3/10 of a lease. `_delay_answer` waits at most 1/4, so its delay cannot make a renewal look on time.
         early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10
@@ -180,7 +167,6 @@ class AttemptMessages:
             self._delayed_answers -= 1
 
     async def step(self, items: Sequence[StepItem]) -> list[Result]:
-        """Records the events of steps. A step that is reported done after its lease ended may be a late result."""
         results = await self._commit(self.queues.step, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -192,8 +178,7 @@ class AttemptMessages:
         return results
 
     def _is_late(self, item: Item, result: Result) -> bool:
-        """Whether the item was answered LOST, but may still count as a late result."""
-        is_known = item.ref.task_id != attempt_items.UNKNOWN_TASK  # The attempt's task was found.
+        is_known = item.ref.task_id != attempt_items.UNKNOWN_TASK
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
@@ -222,7 +207,6 @@ class AttemptMessages:
             item.starter = self.starter  # This lets the same transaction start `next`.
 
     async def _finish(self, items: Sequence[FinishItem]) -> list[Result]:
-        """Commits the finishes, and drops the attempts that have ended."""
         results = await self._commit(self.queues.dispatch, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -244,8 +228,7 @@ class AttemptMessages:
         }
         if not late:
             return results
-        # A task whose lease has expired is still RUNNING until a sweep reaches it, so end those leases first. The call
-        # returns the IDs of the tasks for which a late success may count.
+        # A task whose lease has expired is still RUNNING until a sweep reaches it, so end those leases first.
         expire = partial(late_results.expire_leases, [item.ref for item in late.values()])
         decidable = await self.queues.pool.run(expire, key=self.principal.application_id)
         for number, item in late.items():
@@ -275,8 +258,7 @@ class AttemptMessages:
             if result.answer is Answer.RELEASED:
                 self.owned.drop(item.attempt_id)
             else:
-                # A release is meant for a reservation. With `unsent`, it is meant for a running attempt instead: one
-                # that its claim has started, but the worker never ran.
+                # With `unsent`, the release is for an attempt that its claim has started, but the worker never ran.
                 self._forget(item.ref, running=item.ref.unsent)
         return results
 
@@ -319,11 +301,9 @@ class AttemptMessages:
     def _forget(self, ref: AttemptRef, *, running: bool | None = None) -> None:
         """Drops an attempt whose fencing token the database no longer accepts.
 
-        The attempt is kept if the refused message had another token, because that says nothing about this attempt.
-
-        It is also kept if the message did not suit its state. `running` is True if the message was meant for a running
-        attempt, False if for a reservation, and None if the state does not matter. For example, a `renew` for a
-        reservation is refused, but the reservation is still valid and the worker may yet start it.
+        It is kept if the refused message had another token, or did not suit its state: a `renew` for a reservation is
+        refused, but the worker may yet start it. `running` is the state that the message was meant for, or None if the
+        state does not matter.
         """
         attempt = self.owned.find(ref)
         if attempt is not None and running in (None, attempt.is_running):

@@ -1,16 +1,10 @@
-"""Calculates how many more tasks a worker can take. It does no I/O.
-
-A worker runs tasks in its *slots*. One that prefetches also has a *reserve*, in which tasks wait for a slot.
-"""
+"""Calculates how many more tasks a worker can take. It does no I/O."""
 
 from typing import NamedTuple
 
 
 class Capacity(NamedTuple):
-    """The limits that a worker has announced in its messages `hello` and `resize`.
-
-    The parameter `owned` is the number of attempts that the worker has now, whether they run or wait.
-    """
+    """The limits that a worker has announced in `hello` and `resize`. `owned` is always a number of attempts."""
 
     total: int = 0  # How many attempts the worker may own, running or not.
     reserve: int = 0  # The part of the total that is beyond the worker's slots.
@@ -18,7 +12,6 @@ class Capacity(NamedTuple):
 
     @property
     def slots(self) -> int:
-        """How many attempts the worker runs at a time."""
         return self.total - self.reserve
 
     def free(self, owned: int) -> int:

@@ -1,8 +1,7 @@
 """Commits the messages of all connections in batches.
 
-Each application has one *dispatch loop*. While one of its transactions runs, the loop collects the finishes, releases
-and starts that the workers send, and then commits them together in the next transaction. If the claim scheduler's next
-turn is for one of the finishing workers, the dispatcher *lends* that claim to the loop, to run in the same transaction.
+Each application has one *dispatch loop*, which commits the finishes, releases and starts that arrived during its last
+transaction. If the next claim is for one of the finishing workers, the dispatcher lends it to the same transaction.
 
 Steps and renewals are batched separately. No thread waits for a locked task, and each application has a fair share of
 the threads, so a long lock on one application's rows does not delay the others. Renewals have a thread and a database
@@ -47,10 +46,7 @@ LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
 class CommitQueue(Generic[T]):
-    """Batches the items of messages by application. An item is the part of a message that concerns one attempt.
-
-    `transaction` answers each item. It does not wait for a locked task (`wait=False`), but answers LOCKED.
-    """
+    """Batches items by application. `transaction` does not wait for a locked task, but answers LOCKED."""
 
     def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool, load: Load) -> None:
         self._batcher: Batcher[T, Result] = Batcher(
@@ -105,15 +101,11 @@ class CommitQueues:
         self.step: CommitQueue[StepItem] = CommitQueue(in_thread(_record_steps), self.pool, load=load)
 
     async def _cycle(self, items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
-        """Commits one batch of the dispatch loop, together with a claim if the dispatcher lends one.
-
-        This is the transaction of the queue `dispatch`, so `key` is the application of all the items.
-        """
+        """Commits one batch of an application's dispatch loop, together with a claim if the dispatcher lends one."""
         finishes = [item for item in items if isinstance(item, FinishItem)]
         successor_queues = {item.successor_queue_id for item in finishes if item.successor_queue_id}
         finishes_by_connection = Counter(item.connection_id for item in finishes)
         lent_claim = self._combined_claim(finishes_by_connection, successor_queues)
-        # `run_cycle` commits the items, and the claim if there is one, in one transaction.
         if lent_claim is None:
             return await pool.run(lambda: run_cycle(_with_tasks(items)).results, key=key)
         request, outcome_future = lent_claim

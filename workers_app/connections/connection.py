@@ -2,10 +2,9 @@
 
     opened() -> received(hello) -> received(...) -> end() -> lost()
 
-`hello` opens a session (`session.py`), which answers all later messages. Each message is answered in its own asyncio
-task, so reading from the socket does not wait for the database. `end` starts the close. `lost` reports that the socket
-has disconnected, with or without `end`. The socket's Channels consumer calls `opened`, `received` and `lost`, one at a
-time. All code here runs on the event loop.
+Each message is answered in its own asyncio task, so reading from the socket does not wait for the database. `end`
+starts the close, and `lost` reports that the socket has disconnected, with or without `end`. The consumer calls
+`opened`, `received` and `lost` one at a time.
 """
 
 from __future__ import annotations
@@ -85,12 +84,10 @@ class WorkerConnection:
 
     @property
     def has_started_closing(self) -> bool:
-        """Whether the server has decided to close the connection."""
         return self._state in (State.CLOSING, State.CLOSED)
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether the socket has disconnected."""
         return self._state in (State.LOST, State.CLOSED)
 
     @property
@@ -139,11 +136,10 @@ class WorkerConnection:
     async def _hello(self, hello: client_messages.Hello) -> None:
         """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
-        self._hello_wait.accept_hello()  # Raises for a second `hello`.
+        self._hello_wait.accept_hello()
         self._session_to_resume = hello.session_id
-        hello.check_policy(principal.policy)  # Only STRICT lets a worker keep slots for normal priorities.
+        hello.check_policy(principal.policy)
         try:
-            # This runs in a database thread. `key` gives each application its fair share of those threads.
             opened = await node.commit_queues.pool.run(
                 lambda: sessions.open_session(principal, hello, node_id=node.node_id, connection_id=self.connection_id),
                 key=principal.application_id,
@@ -158,9 +154,8 @@ class WorkerConnection:
         await self._begin_session(hello, opened)
 
     async def _begin_session(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> None:
-        """Creates the `Session`, sends `welcome` and starts the offers."""
         node, principal = self._node, self.principal
-        node.clock.sync(opened.now_us)  # Updates the server's estimate of the database's time.
+        node.clock.sync(opened.now_us)
         session = self.session = Session(hello, opened, connection=self, node=node)
         node.take_over(opened.session_id, self)
         telemetry.session_opened(
@@ -177,7 +172,7 @@ class WorkerConnection:
         elif node.is_draining:
             session.drain_for_shutdown()
         else:
-            await session.offers.start()  # Begins to claim tasks and send them to the worker.
+            await session.offers.start()
 
     async def send(self, text: str) -> None:
         await self._transport.send(text)
@@ -206,7 +201,6 @@ class WorkerConnection:
         self._background.spawn(self._close(code, reason, in_reply_to))
 
     async def _close(self, code: CloseCode, reason: str, in_reply_to: int | None) -> None:
-        """Waits for pending answers, sends an `error` if the close code has one, and closes the socket."""
         if self._answering:
             await asyncio.wait(self._answering, timeout=CLOSE_WAIT_SECONDS)
         if code in closing.ERROR_CODES:

@@ -9,9 +9,6 @@
 
 The worker and the server can each request a drain, both at the same time, so each side's drain has its own state. No
 state ever moves backwards.
-
-NORMAL and NODE_RESTARTS are close codes; the second makes the worker reconnect. An attempt is *sent* once its offer has
-gone to the worker (`is_delivered`).
 """
 
 from enum import Enum, auto

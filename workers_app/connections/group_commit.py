@@ -30,7 +30,6 @@ Transaction = Callable[[Sequence[Item], BoundedPool, Hashable], Awaitable[Sequen
 
 
 def in_thread(work: Callable[[Sequence[Item]], Sequence[Result]]) -> Transaction[Item, Result]:
-    """Returns a transaction that calls `work(items)` in a thread of the pool."""
 
     async def transaction(items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
         return await pool.run(lambda: work(items), key=key)
@@ -40,16 +39,12 @@ def in_thread(work: Callable[[Sequence[Item]], Sequence[Result]]) -> Transaction
 
 @dataclass(slots=True)
 class _Request(Generic[Item, Result]):
-    """One caller's items, and the future for their results."""
-
     items: Sequence[Item]
     results: asyncio.Future[Sequence[Result]]
 
 
 @dataclass(slots=True)
 class _Queue(Generic[Item, Result]):
-    """The waiting requests of one key, and its running transactions."""
-
     key: Hashable
     waiting: deque[_Request[Item, Result]] = field(default_factory=deque)
     active: dict[asyncio.Task[None], float] = field(default_factory=dict)  # each with its start time
@@ -170,7 +165,6 @@ class Batcher(Generic[Item, Result]):
         self._flush(queue)
 
     async def _commit(self, batch: list[_Request[Item, Result]], pool: BoundedPool, key: Hashable) -> None:
-        """Runs one transaction, and gives each request its part of the results, or the error."""
         items = [item for request in batch for item in request.items]
         try:
             results = await self._transaction(items, pool, key)

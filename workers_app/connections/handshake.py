@@ -1,8 +1,4 @@
-"""Waits for a worker's `hello`, and builds the session's claimant and the `welcome` from it.
-
-`hello` is a worker's first message, and `welcome` is the answer. A *claimant* describes which tasks the worker may
-claim.
-"""
+"""Waits for a worker's first message, `hello`, and builds the session's claimant and the answer, `welcome`."""
 
 import asyncio
 from collections.abc import Callable
@@ -20,8 +16,6 @@ from workers_app.sessions import OpenedSession
 
 
 class HelloState(Enum):
-    """How far the wait for `hello` has come."""
-
     NOT_OPENED = auto()
     AWAITED = auto()  # The socket is open and the timeout is running.
     OVER = auto()  # `hello` has arrived, or the connection has ended without it.
@@ -54,7 +48,6 @@ class HelloWait:
 
 
 def claimant(principal: Principal, hello: Hello, opened: OpenedSession) -> Claimant:
-    """Describes which tasks the session may claim."""
     return Claimant(
         application_id=principal.application_id,
         namespace_id=principal.namespace_id,
@@ -67,7 +60,6 @@ def claimant(principal: Principal, hello: Hello, opened: OpenedSession) -> Claim
 
 
 def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_id: str, api_refusal: str | None) -> str:
-    """Returns the frame that answers `hello`."""
     return server_messages.welcome(
         session_id=opened.session_id,
         node_id=node_id,
@@ -78,7 +70,7 @@ def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_i
         max_message_bytes=FRAME_BYTES_MAX,
         namespace_policy=principal.policy,
         resumed=opened.resumed,
-        held=opened.owned,  # the tasks that a resumed session still has reserved or running
+        held=opened.owned,
         # None tells the worker to send no logs: it does not support them, or the server keeps none.
         log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
         inquiries=hello.inquiries,

@@ -1,8 +1,7 @@
 """Replies to a worker's `inquire` and `answer` messages.
 
-An *inquiry* asks a worker to find out whether an interrupted attempt took effect. The server announces that some are
-due, the worker fetches one with `inquire`, and it reports its finding with `answer`. The *subject* of an inquiry is its
-queue, handler and kind, which decide who can answer it.
+The server announces that inquiries are due, and the worker fetches one and reports its finding. The *subject* of an
+inquiry is its queue, handler and kind, which decide who can answer it.
 """
 
 from collections.abc import Collection, Iterable
@@ -23,8 +22,6 @@ class InquiryMessages:
     def __init__(self, principal: Principal, hello: Hello, opened: OpenedSession, pool: BoundedPool) -> None:
         self.is_enabled = hello.inquiries
         self._capabilities = opened.capabilities if hello.inquiries else {}  # (name, version) by handler id
-        # How each handler can find out an outcome, by handler id: from a completion record, with a reconcile function,
-        # or not at all (UNDECLARED).
         declared = hello.capabilities()
         self.declarations = {handler_ref: declared[handler] for handler_ref, handler in self._capabilities.items()}
         self._respondent = Respondent(principal.credential_id, hello.worker_name, opened.queue_ids, self.declarations)
@@ -33,7 +30,6 @@ class InquiryMessages:
         self._pool = pool
 
     def can_answer_any(self, due: Iterable[Subject]) -> bool:
-        """Whether the worker serves one of these subjects, and has declared a way to answer its inquiries."""
         return any(map(self._respondent.can_answer, due))
 
     def runs(self, subject: Subject) -> bool:

@@ -1,17 +1,4 @@
-"""Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start.
-
-A worker runs tasks in *slots* and prefetches more into its *reserve*. Its *capacity* is both together. This module
-keeps that capacity filled:
-
-1. `request_tasks` tells the dispatcher how many tasks the worker can take (`capacity.py`). It does not wait.
-2. The dispatcher claims tasks. For that it reads properties such as `slots`, `slow_keys` and `starter_for_claims`.
-3. The dispatcher calls `deliver`, which sends one `offer` message for each task, in order (`offer_queue.py`).
-4. A task that cannot start here is *released*, which returns it to its queue. If the worker has already received the
-   offer, it is also sent a `revoke` message.
-
-A worker that has lost a lease or a reservation, and has sent nothing since, may be frozen. Such a *silent* worker gets
-only the tasks that others leave (`claiming/silent_workers.py`). All code here runs on the event loop.
-"""
+"""Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -91,7 +78,6 @@ class Offers:
     # -- Requests
 
     def resize(self, total: int, reserve: int) -> None:
-        """Applies the worker's `resize` message. `reserve` is a part of `total`."""
         self.capacity = self.capacity._replace(total=total, reserve=reserve)
         self.request_tasks()
 
@@ -117,21 +103,18 @@ class Offers:
 
     @property
     def reserve(self) -> int:
-        """The part of the capacity that is beyond the worker's slots."""
         return self.capacity.reserve
 
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
         """The fairness keys, each with its queue, that a claim must keep from filling the reserve."""
-        # A key is slow if its latest task on this worker took long. In a STRICT namespace no key counts as slow,
-        # because skipping its tasks could pass over an urgent one.
+        # In a STRICT namespace no key counts as slow, because skipping its tasks could pass over an urgent one.
         if not self.reserve or self._is_strict:
             return frozenset()
         return self._attempts.slow_keys.current(self._attempts.clock.now_us())
 
     @property
     def free_urgent_slots(self) -> int | None:
-        """How many more tasks above priority 0 the worker may own, or None if no slots are kept for normal ones."""
         return self.capacity.free_for_urgent(self._owned.urgent)
 
     @property
@@ -149,16 +132,13 @@ class Offers:
 
     @property
     def is_worker_silent(self) -> bool:
-        """Whether the worker has lost a lease or a reservation, and has sent no message since."""
         return self._lease_lost_at is not None
 
     def lease_lost(self, now_us: int) -> None:
-        """Marks the worker as silent."""
         self._lease_lost_at = now_us
         self._dispatcher.set_silent(self.connection_id, is_silent=True)
 
     def worker_answered(self) -> None:
-        """Ends the worker's silence, because a message has arrived."""
         if self.is_worker_silent:
             self._lease_lost_at = None
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
@@ -166,9 +146,8 @@ class Offers:
     def tick(self, now_us: int) -> None:
         """Releases the offers that have waited too long to be sent, and ends the restriction of a long-silent worker.
 
-        Heartbeats are optional, so a silent worker may just be idle. After `SILENCE_US_MAX`, the dispatcher therefore
-        treats it like the others. `is_worker_silent` stays true until the worker sends a message, so claims still only
-        reserve tasks for it (`starter_for_claims`).
+        Heartbeats are optional, so a silent worker may just be idle. It still counts as silent until it sends a
+        message, so claims only reserve tasks for it.
         """
         if self._unsent.is_sending:
             stale = [attempt for attempt in self._owned if _is_stale(attempt, now_us)]
@@ -256,11 +235,7 @@ class Offers:
 
 
 def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
-    """Whether the offer is still unsent, and might reach the worker too late to be started or renewed.
-
-    A reservation is stale after half of its time. An attempt that its claim has started is stale after a sixth of its
-    lease. `needed_us` is the rest: the time that must be left for the offer to be worth sending.
-    """
+    """Whether the offer is still unsent, and might reach the worker too late to be started or renewed."""
     if attempt.is_delivered:
         return False
     if attempt.is_running:

@@ -21,7 +21,7 @@ ExpiryReason = RevokeReason | CancelReason
 
 @dataclass(slots=True)
 class OwnedAttempt:
-    """One reservation (`is_running` False) or running attempt. Times use the database's clock."""
+    """One reservation or running attempt."""
 
     attempt_id: str
     task_id: str
@@ -99,7 +99,7 @@ class OwnedAttempts:
         return self._attempts.get(self._by_task.get(task_id, ""))
 
     def add(self, attempt: OwnedAttempt) -> None:
-        """Adds an attempt and sets its timers. It replaces an attempt with the same id."""
+        """Adds an attempt, or replaces the one with the same id."""
         if not self._attempts:
             self._on_first()
         self.drop(attempt.attempt_id)
@@ -168,5 +168,4 @@ class OwnedAttempts:
             self._watch(attempt.timeout_at, attempt, CancelReason.ATTEMPT_TIMEOUT)
 
     def _watch(self, at: int, attempt: OwnedAttempt, reason: ExpiryReason) -> None:
-        """Sets a timer, so that `due` returns the attempt with this reason from the time `at`."""
         heapq.heappush(self._expiries, (at, next(self._numbers), attempt.attempt_id, reason))

@@ -1,12 +1,6 @@
 """Serves a worker's session on one connection: answers its messages, and notifies it when an attempt must end.
 
-A session outlives a connection in the database (`workers_app/sessions.py`). A worker that reconnects gets a new
-`Session` object, with the attempts that it still owns. All code here runs on the event loop.
-
-- `attempt_messages.py` commits the messages about attempts.
-- `inquiry_messages.py` asks the worker about UNKNOWN tasks.
-- `offers.py` requests tasks and offers them to the worker.
-- `drains.py` stops the offers and lets the running attempts finish.
+A worker that reconnects gets a new `Session` object, with the attempts that it still owns.
 """
 
 from collections.abc import Callable, Iterable
@@ -160,7 +154,6 @@ class Session:
                 return server_messages.draining(re=seq, running=self.owned.running)
 
     async def _renew(self, message: client_messages.Renew) -> list[Result]:
-        """Renews the leases, and sends `cancel` for each attempt whose cancellation was requested."""
         results = await self._attempts.renew(message.items)
         for result in results:
             if result.cancel_requested:
@@ -175,7 +168,6 @@ class Session:
             await self._in_db_thread(lambda: logs.append(lines))
 
     async def _resize(self, message: client_messages.Resize) -> None:
-        """Applies the worker's new capacity, and revokes the reservations that no longer fit."""
         slots_before = self.offers.capacity.slots
         self.offers.resize(message.capacity, message.reserve)
         if self.offers.capacity.slots != slots_before:
@@ -203,7 +195,6 @@ class Session:
         )
 
     async def _in_db_thread(self, work: Callable[[], object]) -> None:
-        """Runs blocking database work in the control pool, counted against this application."""
         await self._node.commit_queues.pool.run(work, key=self._connection.principal.application_id)
 
     # -- Notices
@@ -222,9 +213,8 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # A worker that lets a lease expire is marked as silent. Usually `reason` is then LEASE_LOST. But if the
-            # task's event arrives before the timer, `reason` is the task's new state, such as CANCELED. So the lease's
-            # time is checked too.
+            # If the task's event arrives before the timer, `reason` is the task's new state instead of LEASE_LOST. So
+            # the lease's time also shows whether the worker is silent.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.
@@ -245,7 +235,6 @@ class Session:
             self._background.spawn(self._connection.send(server_messages.cancel(attempt_id=attempt_id, reason=reason)))
 
     def announce_inquiries(self, due: Iterable[Subject]) -> None:
-        """Tells the worker that inquiries are due, if it can answer one and is not draining."""
         if not self.drains.has_begun and self.inquiries.can_answer_any(due):
             self._background.spawn(self._connection.send(server_messages.inquiries_due()))
 

@@ -1,8 +1,7 @@
 """Remembers the fairness keys whose latest task on one connection was slow. It does no I/O.
 
-A worker's *reserve*, in which prefetched tasks wait for a slot, is sized for short tasks. If one key's slow tasks
-filled it whenever no other key had a task, they would take every slot in turn, and the other keys' next tasks would
-wait until one of them ends. Claims therefore keep such keys from filling the reserve.
+A worker's reserve is sized for short tasks. If one key's slow tasks filled it, they would take every slot in turn, and
+the other keys' next tasks would have to wait. Claims therefore keep such keys from filling the reserve.
 """
 
 from typing import Final

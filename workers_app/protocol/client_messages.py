@@ -129,7 +129,7 @@ ClientMessage = Hello | SequencedMessage
 
 
 def parse_client_message(text: str) -> ClientMessage:
-    """Parses the message in a text frame. Raises ProtocolError."""
+    """Raises ProtocolError for an invalid message."""
     with suppress(InvalidArgument, msgspec.ValidationError):  # The second reading finds out what is wrong, and where.
         if is_strict(text):  # msgspec accepts duplicate keys and deep nesting.
             return _message(_decode_sound(text), {})

@@ -1,7 +1,4 @@
-"""Builds the published description of `orbit.worker.v1` (JSON Schema 2020-12, AsyncAPI 3.1) from its declarations.
-
-`worker_schema()` is what `/v1/worker-schema.json` serves, `worker_asyncapi()` what `/v1/worker-asyncapi.json` serves.
-"""
+"""Builds the published description of `orbit.worker.v1` (JSON Schema 2020-12, AsyncAPI 3.1) from its declarations."""
 
 import json
 import re
@@ -113,13 +110,11 @@ def _wait_or_snooze(waiting: Schema) -> Schema:
 
 
 def _receive(name: str) -> Schema:
-    """The AsyncAPI operation in which the server receives this message and replies."""
     reply = asyncapi.on("server", ANSWERS[name], "node_error")
     return {"action": "receive", **asyncapi.on("worker", name), "reply": reply, "security": asyncapi.SECURITY}
 
 
 def _message(name: str) -> Schema:
-    """The AsyncAPI message of this name. It says where the sequence number is in a request or its answer."""
     message: Schema = {"name": name, "payload": ref(name)}
     if name in ANSWERS and name != "hello":
         message["correlationId"] = {"$ref": "#/components/correlationIds/seq"}

@@ -91,7 +91,6 @@ def _held(task: TaskRow) -> frames.HeldAttempt:
 
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
-    """Offers a claimed task to the worker. `capability` is the name and version of its handler."""
     task = claimed.task
     is_running = task.state is TaskState.RUNNING  # the claim has started it already
     lease_until = _timestamp(task.lease_until)
@@ -176,7 +175,6 @@ def answered(*, re: int, outcome: Answered) -> str:
 def answer(
     kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
 ) -> str:
-    """Answers a message that lists several attempts, such as `start` or `finish`, with one item for each."""
     return _text(_ITEM_REPLIES[kind](re, [_item(result) for result in items]))
 
 

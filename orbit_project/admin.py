@@ -39,10 +39,7 @@ def _effective_permissions() -> Q:
 
 
 class GlobalAdmin(admin.ModelAdmin):
-    """Denies users who are restricted to applications: they could create or take over an unrestricted account.
-
-    `application_ids` returns None for a user who is not restricted.
-    """
+    """Denies users who are restricted to applications: they could create or take over an unrestricted account."""
 
     permissions_field: str
 

@@ -1,8 +1,4 @@
-"""Defines the messages and close codes of `/v1/events/connect`, and builds its AsyncAPI document.
-
-Subscribers receive task events over this WebSocket. They can also ask for the depth of queues, and for the status of
-*operations*, the downloads that the lifecycle app tracks by an integer `gid`.
-"""
+"""Defines the messages and close codes of `/v1/events/connect`, and builds its AsyncAPI document."""
 
 from enum import IntEnum, StrEnum
 from typing import Final
@@ -50,8 +46,7 @@ class CloseCode(IntEnum):
 
 
 _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer(0)}
-# Subscribers receive every status that a download can show (`DisplayStatus`), except SUBMITTING. They also receive one
-# when a download disappears: DELETED, or RELEASED if it was never submitted. The schema below adds RELEASED.
+# SUBMITTING is never announced. The schema below adds RELEASED.
 _STATUSES: Final = [
     status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING
 ]

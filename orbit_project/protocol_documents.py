@@ -16,13 +16,11 @@ from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
 
 def _document_view(document: Callable[[], dict[str, Any]], content_type: str) -> Callable[[HttpRequest], HttpResponse]:
-    """Returns a view that serves a document, which is built only once."""
-
     @cache
     def body() -> bytes:
         return json.dumps(document(), ensure_ascii=False, separators=(",", ":")).encode()
 
-    @safe_only  # Allows only GET and HEAD.
+    @safe_only
     @condition(etag_func=lambda request: f'"{hashlib.sha256(body()).hexdigest()[:32]}"')
     def view(request: HttpRequest) -> HttpResponse:
         return HttpResponse(body(), content_type=content_type, headers={"Cache-Control": "no-cache"})
@@ -30,10 +28,7 @@ def _document_view(document: Callable[[], dict[str, Any]], content_type: str) ->
     return view
 
 
-# The JSON Schema of every worker message, in both directions.
 worker_json_schema = _document_view(worker_schema, "application/schema+json")
-# The workers' channel, and the reply to each message.
 worker_asyncapi_document = _document_view(worker_asyncapi, "application/json")
-# The frames of version 2 of the storage nodes' protocol, in both directions.
 node_asyncapi_document = _document_view(node_asyncapi, "application/json")
 events_asyncapi_document = _document_view(events_asyncapi, "application/json")

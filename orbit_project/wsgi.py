@@ -40,7 +40,6 @@ def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> 
         "x-forwarded-proto": environ.get("HTTP_X_FORWARDED_PROTO", ""),
         "x-forwarded-prefix": environ.get("HTTP_X_FORWARDED_PREFIX", ""),
     }
-    # The headers count only if the peer is a trusted proxy.
     client = caller(
         environ.get("REMOTE_ADDR", ""),
         headers.items(),

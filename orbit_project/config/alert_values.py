@@ -1,8 +1,4 @@
-"""Types of the settings that say where alerts go.
-
-Each type is a `Kind`: a description of the expected text, and a parser. A parser raises InvalidValue to add advice to
-the error message, and otherwise a bare ValueError.
-"""
+"""The kinds of the settings that say where alerts go."""
 
 import re
 from dataclasses import dataclass, field, replace

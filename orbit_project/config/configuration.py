@@ -1,10 +1,5 @@
 """Defines every `ORBIT_…` setting: name, type, default, unit, range, and whether it is a secret.
 
-`load(environ)` gives one frozen `Configuration`, or raises `ConfigurationError` with everything that is wrong at once.
-
-Each field of `Configuration` declares one setting. `VARIABLES` is derived from those fields, and `RELATIONS` has the
-rules that involve several settings. `load` parses the variables, adds the defaults and checks the relations.
-
 Django is not imported here. The rest of the code reads `django.conf.settings.ORBIT` and never `os.environ`.
 """
 
@@ -95,7 +90,7 @@ def _setting(
     kind: Kind, default: str | None, meaning: str, *, unit: str = "", secret: bool = False, default_note: str = ""
 ) -> Any:
     """A field of `Configuration` and the variable that it is read from, which has the field's name."""
-    # A field does not know its name yet. `VARIABLES` completes this call with `name` and `attribute`.
+    # A field does not know its name yet, so `VARIABLES` completes this call.
     variable = partial(Variable, kind, default, meaning, unit, secret, default_note)
     return dataclasses.field(metadata={"variable": variable})
 
@@ -234,7 +229,6 @@ class Configuration:
     )
     claim_batch: int = _count(32, 1, 1_000, "Maximum number of tasks that one claim reserves")
     claim_pending: int = _count(128, 1, 10_000, "Maximum number of claims that are waiting or running, per node")
-    # "Polling" means the speculative claims, which look for tasks although none are expected.
     claim_pacing: str = _setting(
         values.choice("work", "literal"),
         "work",
@@ -378,7 +372,6 @@ class Relation:
 
 
 def _less(name: str, than: str) -> Relation:
-    """The rule that the setting `name` is less than the setting `than`."""
     lower, upper = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[than].attribute)
     return Relation(
         name, f"less than {than}", lambda c: lower(c) < upper(c), lambda c: f"{lower(c)}, and {than} is {upper(c)}"
@@ -386,7 +379,6 @@ def _less(name: str, than: str) -> Relation:
 
 
 def _required(name: str, by: str) -> Relation:
-    """The rule that the setting `name` is set whenever the setting `by` is."""
     required_value, trigger_value = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[by].attribute)
     return Relation(
         name,
@@ -479,7 +471,7 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
 
 
 def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Configuration:
-    """Fills in the fixed defaults, and then those that depend on other settings. A missing required value is None."""
+    """A missing required value is None."""
     defaults = {variable.attribute: variable.default_value for variable in VARIABLES}
     # These periods apply to succeeded tasks too, so their defaults must not be shorter than ORBIT_RETAIN_SUCCEEDED.
     for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):
@@ -502,7 +494,6 @@ def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Co
 
 
 def _require_mandatory_settings(configuration: Configuration) -> None:
-    """Raises ConfigurationError for the settings that are not set and have no default in this configuration."""
     address = configuration.http_addr
     required = {
         "ORBIT_DATABASE_URL": f"{values.DATABASE_URL.expected} (required unless ORBIT_DEBUG is 1)",
@@ -522,8 +513,6 @@ def default_node_id(address: Address) -> str:
 
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
-    """Yields a problem for each `ORBIT_…` variable that is neither a setting nor meant for another program."""
-    # `service_links` are the variables that Kubernetes or Docker sets for a service whose name begins with `orbit`.
     for name in sorted(environ.keys() - BY_NAME.keys() - FOREIGN_NAMES - service_links(environ)):
         if trimmed(name) in BY_NAME.keys() | FOREIGN_NAMES:
             continue

@@ -86,11 +86,7 @@ class DatabaseUrl:
 
 
 def parse_database_url(value: str) -> DatabaseUrl:
-    """`sqlite:///relative`, `sqlite:////absolute` or `mysql://user[:password]@host[:port]/name[?option=…]`.
-
-    `mariadb://` means the same as `mysql://`. `postgresql://` and `postgres://` URLs have the form that libpq reads.
-    Raises InvalidValue for anything else.
-    """
+    """Parses a SQLite, PostgreSQL, MySQL or MariaDB URL. Raises InvalidValue."""
     scheme, _, rest = value.partition("://")
     if scheme.lower() == "sqlite":
         return _parse_sqlite(rest)
@@ -101,8 +97,7 @@ def parse_database_url(value: str) -> DatabaseUrl:
     try:
         return _parse_mysql(value)
     except InvalidValue:
-        # A login in the query, or a delimiter in the password, makes other parts of the URL look wrong. So these two
-        # mistakes are reported in place of the error that they have caused.
+        # These two mistakes make other parts of the URL look wrong, so they replace the error that they have caused.
         if _LOGIN_IN_QUERY.search(rest):
             raise InvalidValue("Put the user and password before the host, not in the query.") from None
         login = rest.rpartition("@")[0]

@@ -109,7 +109,7 @@ def _mysql_settings(url: DatabaseUrl) -> dict[str, Any]:
 
 
 def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
-    option = url.option  # a copy, from which the host and port are removed below
+    option = url.option
     has_several_hosts = "," in option.get("host", "")
     return {
         "ENGINE": "tasks_app.databases.postgresql",
@@ -135,7 +135,6 @@ def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
 
 
 def _tls_options(url: DatabaseUrl) -> dict[str, Any]:
-    """The arguments of mysqlclient for the TLS options of the URL."""
     cipher = {"cipher": url.option["ssl_cipher"]} if "ssl_cipher" in url.option else {}
     if url.ssl_mode is None:
         return {"ssl": cipher} if cipher else {}

@@ -26,7 +26,6 @@ def _parse_entry(text: str) -> LoginKey:
     return LoginKey(application, key)
 
 
-# The type of a setting that is a list of entries. `LOGIN_KEY_LIST` is the same type with one more check.
 _ENTRIES: Final = list_of("application=key", _parse_entry, separator=",")
 
 

@@ -1,8 +1,6 @@
 """Configures logging: structlog in front of the standard library, one line per event on stderr.
 
-Libraries log through `logging`, and Orbit's own code through `tasks_app.observability.telemetry`. Both kinds of record
-end in the same renderer. A function with the parameters `(logger, method, event)` is a structlog *processor*: structlog
-calls it for each record, and passes the returned dict to the next processor.
+Libraries log through `logging`, and Orbit through structlog. Both kinds of record end in the same renderer.
 """
 
 import contextlib

@@ -22,7 +22,6 @@ def service_links(environ: Mapping[str, str]) -> set[str]:
 
 
 def _is_link_variable(name: str, prefixes: set[str]) -> bool:
-    """Whether `name` can be split, after any underscore, into one of the services' prefixes and a link's suffix."""
     splits = [underscore.end() for underscore in re.finditer("_", name)]
     return any(name[:split] in prefixes and _LINK_SUFFIX.fullmatch(name, split) for split in splits)
 

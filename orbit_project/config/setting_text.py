@@ -62,5 +62,4 @@ def without_password(url: str, *, show_path: bool = True) -> str:
 
 
 def host_and_port(host: str, port: int | None) -> str:
-    """Formats a host and port for a URL."""
     return (f"[{host}]" if ":" in host else host) + ("" if port is None else f":{port}")

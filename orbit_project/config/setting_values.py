@@ -1,8 +1,4 @@
-"""The kinds of value that a setting can have. Each `Kind` parses text, shows a value, and describes valid text.
-
-A parser raises ValueError for invalid text. The error message is then built from the kind's description, so that all
-messages read alike. A parser that can also say what to change raises InvalidValue.
-"""
+"""The kinds of value that a setting can have."""
 
 import ipaddress
 import re
@@ -44,8 +40,6 @@ class Kind:
 def _kind(
     expected: str, is_valid: Callable[[str], object], read: Callable[[str], Any] = str, show: Callable[[Any], str] = str
 ) -> Kind:
-    """A kind that accepts the strings for which `is_valid` is true."""
-
     def parse(value: str) -> Any:
         if not is_valid(value):
             raise ValueError
@@ -78,7 +72,7 @@ def text(shortest: int, longest: int) -> Kind:
 
 
 def printable(longest: int) -> Kind:
-    """A name of printable characters. Quotes are part of the value."""
+    """A name. Quotes are part of the value."""
     expected = f"1 to {longest} printable characters"
     return replace(_kind(expected, lambda value: printable_fault(value, length_max=longest) is None), clean=trimmed)
 

@@ -15,14 +15,13 @@ _ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES
 
 
 def is_tracing_enabled(environ: Mapping[str, str]) -> bool:
-    """Whether an endpoint is set, and neither OpenTelemetry's SDK nor its trace exporter is disabled."""
     is_off = environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or environ.get("OTEL_TRACES_EXPORTER") == "none"
     return not is_off and any(environ.get(name) for name in _ENDPOINT_VARIABLES)
 
 
 def start_tracing_if_enabled() -> None:
     """Raises CommandError if tracing is enabled and OpenTelemetry's packages are not installed."""
-    if not settings.TRACES_WANTED:  # the result of `is_tracing_enabled`
+    if not settings.TRACES_WANTED:
         return
     try:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter

@@ -1,4 +1,4 @@
-"""Restarts a node (a server process) when Django's file watcher sees a change.
+"""Restarts a node when Django's file watcher sees a change.
 
 Django's own loop runs the server in a daemon thread and kills it. A node needs the main thread for its signals, and
 must shut down gracefully: otherwise its reserved tasks wait, and the admin site reports it as silent. So a parent
@@ -47,7 +47,7 @@ def _run_children() -> int:
     environ = {**os.environ, autoreload.DJANGO_AUTORELOAD_ENV: "true"}
     while True:
         child = subprocess.Popen(autoreload.get_child_arguments(), env=environ, close_fds=False)  # noqa: S603
-        with stop_signals(child.terminate) as received:  # `received` lists the stop signals that arrive.
+        with stop_signals(child.terminate) as received:
             status = child.wait()
         if received:
             return 0

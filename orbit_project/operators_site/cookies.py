@@ -1,9 +1,8 @@
 """Keeps Orbit's cookies apart from those of another site on its host.
 
 Only distinct names can separate them, because a browser ignores the port and sends the other site's `sessionid` to
-every path. The names that a client uses depend on how it reaches the server. A direct visitor uses those in the
-settings (`orbit_node_sessionid`), and a visitor behind a proxy's path prefix uses `orbit_sessionid`. A Django project
-that forwards its users' admin requests, with the header `logins.HEADER`, uses Django's own (`sessionid`).
+every path. A direct visitor uses the names in the settings (`orbit_node_sessionid`), a visitor behind a proxy's prefix
+uses `orbit_sessionid`, and a project that forwards requests uses Django's own (`sessionid`).
 """
 
 from collections.abc import Callable
@@ -24,10 +23,7 @@ _PROXIED_NAME_PREFIX: Final = "orbit_"
 
 
 def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], HttpResponse], prefix: str) -> HttpResponse:
-    """Calls `respond`, and translates between the cookie names in the settings and those that this client uses.
-
-    `prefix` is the site's path prefix, which is added to the path of each cookie in the response.
-    """
+    """Calls `respond`, and translates between the cookie names in the settings and those that this client uses."""
     is_forwarded = request.path_info.startswith("/admin/") and logins.HEADER in request.headers
     if not (is_forwarded or prefix):
         return respond(request)

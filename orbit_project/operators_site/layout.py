@@ -1,8 +1,4 @@
-"""The name, navigation and theme of the admin site. Orbit serves all of the site's static files itself.
-
-The menu has two audiences. *Accounts* are users of this server. *Project users* log in to a Django project, which
-forwards their admin requests. Their menu leaves out the features that the project does not use.
-"""
+"""The name, navigation and theme of the admin site. Project users see only the features that their project uses."""
 
 from collections.abc import Callable
 from typing import Any
@@ -16,24 +12,20 @@ from django.utils.translation import gettext_lazy as _
 
 
 def _for_projects(request: HttpRequest) -> bool:
-    """Whether the user comes from a Django project, which has forwarded the request (`project_login.py`)."""
     return hasattr(request.user, "is_project_user")
 
 
 def _for_accounts(request: HttpRequest) -> bool:
-    """Whether the user has an account on this server."""
     return not _for_projects(request)
 
 
 def _for_all_tenants(request: HttpRequest) -> bool:
-    """Whether the user is not restricted to some applications. The import is late, as in `_if_used`."""
     return import_string("tasks_app.admin.access.tenant_scope.application_ids")(request) is None
 
 
 def _if_used(feature: str) -> Callable[[HttpRequest], bool]:
     """Hides an item from the users of a project that does not use the feature."""
-    # This function returns the names of the features in use. It is imported late, because the settings import this
-    # module before the models can be loaded.
+    # The import is late, because the settings import this module before the models can be loaded.
     finder = "orbit_project.operators_site.used_features.used_features"
     return lambda request: _for_accounts(request) or feature in import_string(finder)(request)
 
@@ -48,8 +40,6 @@ def _item(
     shown: Callable[[HttpRequest], bool] = lambda request: True,
     **more: Any,
 ) -> dict[str, Any]:
-    """Returns a menu item for the theme. Users see it if they have `permission` and `shown(request)` is true."""
-
     def link(request: HttpRequest) -> str:
         return reverse(url_name) + query
 
@@ -76,7 +66,6 @@ def _selected_link(request: HttpRequest) -> str | None:
 
 
 def _matches(request: HttpRequest, link: str) -> bool:
-    """Whether the request is for the link's path or one below it, and has all of the link's filters."""
     path, _separator, query = link.partition("?")
     # A parameter that begins with an underscore sets the sort order, so it is not a filter.
     filters = [(name, value) for name, value in parse_qsl(query) if not name.startswith("_")]
@@ -84,7 +73,6 @@ def _matches(request: HttpRequest, link: str) -> bool:
 
 
 def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
-    """Returns the menu item for the change list of `model`, which is written as `app.model`."""
     app, name = model.split(".")
     return _item(title, icon, f"admin:{app}_{name}_changelist", f"{app}.view_{name}", **more)
 

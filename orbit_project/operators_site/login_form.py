@@ -16,8 +16,6 @@ from tasks_app.domain.operators import second_factors
 
 
 class LoginForm(AuthenticationForm):
-    """Adds `code` to the inherited fields `username` and `password`."""
-
     code = forms.CharField(
         label=_("One-time code"),
         required=False,

@@ -58,5 +58,4 @@ def one_time_login(request: HttpRequest) -> HttpResponse:
 
 
 def _last_login(user: User) -> str:
-    """Returns the time of the last login as text for the token, or "" if the user has never logged in."""
     return "" if user.last_login is None else user.last_login.isoformat()

@@ -36,7 +36,6 @@ class PrefixMiddleware:
         # `ProjectLoginMiddleware` may later replace the script prefix with the path of a Django project, which forwards
         # only the admin site. The proxy's prefix is therefore kept for the pages that show the API's address.
         request.META["orbit.api_root"] = f"{prefix}/"
-        # `with_own_cookies` calls the rest of the middleware, and renames the cookies of proxied or forwarded requests.
         try:
             if prefix:
                 return self._respond_under(prefix, request)

@@ -1,8 +1,7 @@
 """Authenticates the admin requests that a trusted Django project forwards for its users.
 
-The project signs each request with a key from `ORBIT.login_keys`, and sends the signature in `logins.HEADER`. The
-header also carries the *login*: the user, and the project's origin, path prefix and time zone. The response tells the
-project in `logins.RESULT_HEADER` whether it was accepted. See docs/internals/decisions/project-logins.md.
+The project signs each request with a key from `ORBIT.login_keys`. The signed *login* has the user, and the project's
+origin, prefix and time zone. See docs/internals/decisions/project-logins.md.
 """
 
 from collections.abc import Callable
@@ -63,8 +62,7 @@ def _authenticate(request: HttpRequest) -> logins.Login:
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
     login, key = logins.verify(request.headers[logins.HEADER], received, application_by_key)
-    # `admit` returns the user as an operator of the key's application. It also updates the role that their running bulk
-    # operations use, because the server learns of a changed role only from a request.
+    # `admit` also updates the role of the user's running bulk operations, because only a request reveals a new role.
     operator = project_users.admit(application_by_key[key], login)
     vars(request)["user"] = ProjectUser(operator)  # The type stubs allow only Django's own users as `request.user`.
     apply_prefix(request, login.prefix)

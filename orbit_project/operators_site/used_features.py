@@ -15,7 +15,6 @@ def used_features(request: HttpRequest) -> set[str]:
 
 
 def _find(tenants: Tenants) -> set[str]:
-    """Runs one query, with a row for each namespace of the applications `tenants` and a column for each feature."""
     namespace = OuterRef("pk")
     checks = {
         "fairness keys": Exists(FairnessKey.objects.filter(queue__namespace_id=namespace)),

@@ -1,6 +1,5 @@
 """Asks in one statement which maintenance loops have work, so that idle loops need not query the database.
 
-A *loop* is one periodic job of `maintenance.py`, and is identified by its name. It skips its runs while it is idle.
 A loop still finds and checks its own rows. The queries here may therefore report too much, but never too little.
 """
 
@@ -17,9 +16,8 @@ from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
 _ALWAYS_POLLED: Final = ("resource keys",)  # Every poll asks about this loop, because tasks wait for its work.
-# The loop "resource keys" also has work when the column `recheck_at` of a sequence is due. Usually no query is needed
-# to find that out, because a server that writes the column also sets its own event `recheck_expected`. But the writer
-# may have been a management command, or a server that has since stopped. So every tenth poll reads the table.
+# A server that makes a sequence's `recheck_at` due also sets its own `recheck_expected`. But the writer may have been a
+# management command, or a server that has since stopped, so every tenth poll reads the table.
 _SEQUENCES_PERIOD: Final = 10
 
 
@@ -36,7 +34,6 @@ class IdlePoll:
         self._steps = count()
 
     def step(self) -> None:
-        """Runs one poll, which asks about the loops whose period has come round."""
         poll_number = next(self._steps)
         due = [loop for loop, period in self._periods.items() if poll_number % period == 0]
         poll(due, with_sequences=poll_number % _SEQUENCES_PERIOD == 0)
@@ -56,10 +53,7 @@ def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
 
 
 def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = True) -> set[str]:
-    """Returns the names of the loops that have nothing to do. `among` limits which loops are asked about.
-
-    None asks about all loops. The table of sequences is read only if `with_sequences` is true.
-    """
+    """Returns the names of the loops that have nothing to do. `among` limits which loops are asked about."""
     with reading() as tx:
         queries = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
         if recheck_expected.is_set():

@@ -55,7 +55,7 @@ class Listener:
     """
 
     name = "listener"
-    # A graceful shutdown reads these two attributes of each part. The listener has no work to wait for.
+    # The listener never delays a drain.
     is_drained = True
     attempts_running = 0
 
@@ -72,7 +72,6 @@ class Listener:
         # Any thread writes a byte to `_requester` to make the listener's thread send a notification.
         self._requests, self._requester = map(self._cleanup.enter_context, socket.socketpair())
         self._requester.setblocking(False)
-        # Until the listener stops, the announcements of this process's commits go through `_announce`.
         self._cleanup.enter_context(announcer.sending_with(self._announce))
         self._thread.start()
 
@@ -119,7 +118,6 @@ class Listener:
             self._stopping.wait(RECONNECT_SECONDS)
 
     def _serve(self, channel: Channel, subscription: Subscription) -> None:
-        """Sends the requested notifications, probes, and receives notifications, on one connection."""
         channel.notify(self._incarnation)  # Another server that has been alone learns that it must notify this one.
         probe_at = 0.0
         with selectors.DefaultSelector() as selector:
@@ -136,16 +134,13 @@ class Listener:
                 self._deliver(set(subscription.receive()))
 
     def _probe(self, channel: Channel) -> None:
-        """Sends the echo if every live server has a listener, and otherwise makes this server poll again."""
-        # If every live server has a listener, this sends the echo and returns their number, including this one.
-        # Otherwise it sends nothing and returns 0.
+        """Sends the echo if every live server has a listener. Otherwise the count is 0, and this server polls again."""
         listener_count = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
         self._is_alone = listener_count == 1
         if not listener_count:
             self._in_loop(partial(self._pace.trust_for, 0))
 
     def _deliver(self, payloads: set[str]) -> None:
-        """Tells `PollPace` about the notifications and the echo among the received payloads."""
         from_other_processes = payloads - {_ECHO, self._incarnation}
         if from_other_processes:
             self._is_alone = False

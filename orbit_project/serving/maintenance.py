@@ -2,10 +2,6 @@
 
 Each job has its own thread, so that a long retention run never delays a sweep. The frequent loops run only while
 `idle_poll` finds work for them.
-
-`Loop(name, seconds, step)` calls `step` every `seconds`, and again at once if `step` returns True. Setting its `wake`
-event starts a run early. With `runs_at_stop`, a stopping loop calls `last_work`, or else `step`, once more. `load`
-tells a loop whether the server is overloaded.
 """
 
 import threading
@@ -89,10 +85,7 @@ def naming(load: Load = UNLOADED) -> Loop:
 
 
 def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
-    """Returns the loop that maintains this process's count parts.
-
-    A *count part* is one server's own row for a queue's counts, which spares it a shared lock.
-    """
+    """Returns the loop that maintains this process's count parts."""
     return Loop("count parts", count_parts.STEP_SECONDS, count_parts.PartUpkeep(incarnation).step, load=load)
 
 
@@ -107,15 +100,14 @@ def ranking(load: Load = UNLOADED) -> Loop:
 
 
 def bookmarking(load: Load = UNLOADED) -> Loop:
-    """The loop that refreshes this process's bookmarks: positions in indexes that let reads skip dead rows."""
+    """Returns the loop that refreshes this process's bookmarks."""
     return Loop("bookmarks", settings.ORBIT.scan_cycle_ms / 1000, bookmarks.refresh, load=load)
 
 
 def catch_up(seconds: float) -> None:
     """Runs the slower maintenance jobs now, each in a thread, until they have no work or the time is up.
 
-    A node that lives only for a short run of a project's worker calls this before it stops. Its loops may not have
-    come round to these jobs yet.
+    A burst's node calls this before it stops, because its loops may not have come round to these jobs yet.
     """
     ends_at = time.monotonic() + seconds
     jobs: dict[str, Callable[[], bool | None]] = {
@@ -147,12 +139,10 @@ def catch_up(seconds: float) -> None:
 
 
 def _recheck_keys_and_sequences() -> bool:
-    """Runs one batch of the due rechecks of resource keys and of sequences. Returns whether more may remain."""
     return recheck_resource_keys() + recheck_sequences() >= RECHECK_BATCH
 
 
 def _prune_sessions() -> bool:
-    """Deletes one batch of old worker sessions. Returns whether more may remain."""
     return sessions.prune() >= sessions.PRUNE_BATCH
 
 

@@ -1,8 +1,5 @@
 """Runs one Orbit node: the server and the parts of its roles, from startup to graceful shutdown.
 
-A *node* is one server process. Its *roles*, such as `api` and `workers`, say what it serves. Each role adds *parts*:
-components that start and stop with the node. `roles.py` builds them.
-
 On SIGTERM or SIGINT the node drains:
 1. `/readyz` and the admin site get 503. The parts are notified: workers receive `drain`, and no new claims start.
 2. Running attempts finish. The API is still served, because they may need it.
@@ -71,10 +68,7 @@ class Part(Protocol):
 
 @dataclass(eq=False)
 class Node:
-    """An Orbit node. `websocket_paths` maps each WebSocket path to its maximum message size.
-
-    `_server` has the sockets, and its `exchanges` are the HTTP requests in flight. `_front` routes those requests.
-    """
+    """An Orbit node. `websocket_paths` maps each WebSocket path to its maximum message size."""
 
     configuration: Configuration
     roles: Sequence[str]
@@ -157,7 +151,7 @@ class Node:
         """Performs steps 1 to 3 of the module's docstring, within `seconds`."""
         telemetry.drain_begins(seconds=seconds)
         self._server.is_draining = True
-        self._front.drain()  # Sends the rejections that were being delayed.
+        self._front.drain()
         for part in self.parts:
             part.begin_drain()
         end = time.monotonic() + seconds

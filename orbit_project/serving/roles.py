@@ -1,8 +1,4 @@
-"""Builds a node from the settings: what each role (api, workers, nodes, maintenance, admin) adds to it.
-
-A *node* is one server process, and a *part* is a component that starts and stops with it. The role `nodes` is about
-something else: it serves the storage nodes of `lifecycle_app`.
-"""
+"""Builds a node from the settings: what each role (api, workers, nodes, maintenance, admin) adds to it."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -62,7 +58,7 @@ MAINTENANCE_STOP_SECONDS = 1.0
 class LoopsPart:
     """Periodic work, in threads of its own. It continues during a drain: leases and deadlines do not wait."""
 
-    # A drain (the graceful shutdown) reads these two attributes of each part. These values keep it from waiting.
+    # The loops never delay a drain.
     is_drained = True
     attempts_running = 0
 
@@ -95,13 +91,12 @@ def parse_roles(text: str) -> tuple[str, ...]:
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     """Builds the server that `settings.ORBIT` describes, with the parts and WebSocket paths of `roles`."""
     configuration = settings.ORBIT
-    # The throttle records in `load` whether the server is overloaded, and the other components read it.
     load = Load()
     # `relay` passes hints from threads to the event loop. It is unrelated to `outbox_relay`, which sends entries.
     relay, throttle = HintRelay(), Throttle(load)
     consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
     address = configuration.node_addr
-    hub = None  # the part that serves the workers' connections
+    hub = None
     if "workers" in roles:
         hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
 
@@ -117,7 +112,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     )
     # Parts stop in reverse order. The metrics part is first, so that its last counts include the work of all others.
     parts: list[Part] = [_metrics_part(load), lifecycle]
-    if should_listen(configuration):  # The listener exchanges PostgreSQL notifications with the other servers.
+    if should_listen(configuration):
         parts.append(Listener(lifecycle.owner.incarnation, relay.pace))
     parts += _parts_for_database(lifecycle.owner.incarnation, load)
 
@@ -150,7 +145,6 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
 
 
 def _metrics_part(load: Load) -> LoopsPart:
-    """Returns the part that stores the throughput counters and, with several processes, this one's resource usage."""
     metrics_loops = [counting(load), naming(load)]
     if settings.METRICS_ARE_SHARED:
         metrics_loops.append(metrics.storing(load))
@@ -162,8 +156,8 @@ def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
     parts: list[Part] = []
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:
-        count_parts_loop = folding(incarnation, load)  # maintains this server's count parts
-        key_ranks_loop = ranking(load)  # writes its deferred changes to fairness keys
+        count_parts_loop = folding(incarnation, load)
+        key_ranks_loop = ranking(load)
         both_loops = [count_parts_loop, key_ranks_loop]
         parts.append(LoopsPart(count_parts_loop.name, both_loops, stop_seconds=FOLDING_STOP_SECONDS))
     if dialect.needs_bookmarks:
@@ -172,8 +166,6 @@ def _parts_for_database(incarnation: str, load: Load) -> list[Part]:
 
 
 def _route_by_path(consumers: Mapping[str, AsgiApplication]) -> AsgiApplication:
-    """Returns an ASGI application that passes each WebSocket to the consumer for its path, or refuses it."""
-
     async def websocket_application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         if scope["path"] in consumers:
             await consumers[scope["path"]](scope, receive, send)

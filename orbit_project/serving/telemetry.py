@@ -1,7 +1,7 @@
 """Log events and metrics of the server.
 
 They never contain query strings, headers, tokens or bodies. Of a request, they have only the address, the path, IDs,
-numbers and its credential's names. A *node* is one server process, and a *drain* is its graceful shutdown.
+numbers and its credential's names.
 """
 
 from collections.abc import Mapping, Sequence
@@ -51,7 +51,6 @@ def access(
     seconds: float,
     client_gone: bool,
 ) -> None:
-    """Records one completed request."""
     method = head.method if head.method in KNOWN_METHODS else "other"
     HTTP_SECONDS.labels(method=method, status_class=f"{status // 100}xx").observe(seconds)
     if status == HTTPStatus.OK and head.path in POLLED_PATHS:
@@ -95,27 +94,19 @@ def count_refusal(refusal: Refusal) -> None:
 
 
 def throttled(caller: str, kind: str, *, is_first: bool) -> None:
-    """Counts a piece of work that the throttle has delayed, and logs the caller's first one in an overload.
-
-    `caller` is an application's ID or an address.
-    """
+    """Counts a piece of work that the throttle has delayed, and logs the caller's first one in an overload."""
     THROTTLED.labels(kind=kind).inc()
     if is_first:
         _log.warning("throttling a caller that is overloading the node", caller=caller)
 
 
 def flooding(caller: str) -> None:
-    """Logs that a throttled caller has more work waiting than it may queue.
-
-    The server then also limits the caller's background work, such as the schedules (plans) that fire most often.
-    """
     _log.warning(
         "a caller is flooding the node; limiting its frequent plans, due tasks and progress events", caller=caller
     )
 
 
 def front_failed(error: BaseException, *, request_id: str) -> None:
-    """Logs an unexpected error in the *front*: the server's own code that handles a request around Django's view."""
     _log.error("failed to handle a request", request_id=request_id, exc_info=error)
 
 

@@ -58,7 +58,7 @@ class Command(DjangoMigrate):
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
         connection.close()  # the system checks opened it with a node's timeouts
-        waits = WaitReporter(self.stderr.write)  # tells the user why the command is waiting
+        waits = WaitReporter(self.stderr.write)
         check_servers = partial(_require_stopped_servers, waits)
         for receiver in (check_servers, prepare_plan):
             pre_migrate.connect(receiver, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
@@ -89,7 +89,6 @@ class Command(DjangoMigrate):
             waits.pause(connection)
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
-        """Django calls this before and after each migration, to print the progress."""
         if action in ("apply_success", "unapply_success"):
             self.verbosity = self._chosen_verbosity  # Retries run at verbosity 0 until a migration succeeds.
         super().migration_progress_callback(action, migration, fake)
@@ -116,10 +115,9 @@ class Command(DjangoMigrate):
     def _wait_only_if_needed(
         self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
     ) -> None:
-        """Reports the wait for the migration lock. `migration_lock` calls this if another process has the lock.
+        """Reports the wait for the migration lock, or raises _NothingToMigrate if this release has nothing to do.
 
-        Raises _NothingToMigrate if this release has nothing to do. The other process may be a later release, whose
-        migration takes hours.
+        The lock's holder may be a later release, whose migration takes hours.
         """
         # With an app label, the user may be asking to reverse migrations, which is work even if none is missing.
         may_have_work = options["app_label"] or count_missing_migrations() or tables_without_innodb(connection)
@@ -159,8 +157,7 @@ def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: o
     For speed, each operation rebuilds only the model classes that it needs. If the database can roll back schema
     changes, each migration is recorded as applied in the transaction that applies it.
     """
-    # The order matters. `record_atomically` adds an operation to each migration. If `limit_rendering` ran after it, all
-    # model classes would be rebuilt for that operation.
+    # `record_atomically` must come second, or all model classes would be rebuilt for the operation that it adds.
     limit_rendering(plan)
     if connections[using].features.can_rollback_ddl:
         record_atomically(plan)

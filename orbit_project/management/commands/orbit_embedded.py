@@ -4,9 +4,6 @@ The node migrates its database, and reports the database's ID to the parent. The
 project has used, so the node waits for the parent's answer, its *admission*. The node then sets up the project's
 namespace, and serves until the parent disconnects or dies.
 
-Two kinds of database need special care. A *copy* was duplicated from another database, and would run the original's
-tasks again unless it is confirmed first. A *restored* database comes from a backup, and lacks recent tasks.
-
 The node's standard input is a socket, on which the parent first sends one line of JSON, called `setup` below.
 
     restart     whether an earlier node of this parent has been ready
@@ -110,7 +107,7 @@ class Command(BaseCommand):
             guard = _wait_for_admission(parent, setup)
             with parent.uninterrupted:
                 _set_up(setup)
-        watch_login(parent.report_refused_login)  # This is called if the database later keeps refusing the login.
+        watch_login(parent.report_refused_login)
         _trust_project(setup)
         if settings.ORBIT.log_level == "WARNING":  # The worker prints its failed tasks to the same console.
             task_metrics.logger.setLevel(logging.ERROR)
@@ -119,7 +116,6 @@ class Command(BaseCommand):
         self._serve(parent, listener_descriptor=setup["listener"])
 
     def _serve(self, parent: "Parent", *, listener_descriptor: int) -> None:
-        """Runs a node with all roles on the socket that the parent has opened, until `Parent.watch` stops it."""
         try:
             start_tracing_if_enabled()
         except CommandError as error:  # The OTEL_ variables may be meant for the project alone.
@@ -202,7 +198,6 @@ def _outbox(setup: dict[str, Any]) -> ProjectOutbox | None:
 
 
 def _set_up(setup: dict[str, Any]) -> None:
-    """Sets up the project's tenant in production. In development, bootstraps one or refreshes its policy."""
     if "tenant" in setup:
         with as_command_errors():
             set_up_project(**setup["tenant"], outbox=_outbox(setup), actor=audit.command("orbit"))
@@ -215,7 +210,6 @@ def _set_up(setup: dict[str, Any]) -> None:
 
 
 def _trust_project(setup: dict[str, Any]) -> None:
-    """Adds the project's login keys and its default site URL to `settings.ORBIT`."""
     if "tenant" in setup:
         names = [setup["tenant"]["application"]]
     else:
@@ -232,7 +226,7 @@ class Parent:
     """The connection to the parent process. It sends the reports, and ends this process when the parent is gone.
 
     The main thread holds the lock `uninterrupted` during work that must not be cut off, such as a migration. The exit
-    waits for that lock. With `is_burst`, the node is short-lived, and does its due maintenance before it stops.
+    waits for that lock.
     """
 
     def __init__(self, pid: int, *, is_burst: bool = False) -> None:
@@ -245,7 +239,6 @@ class Parent:
         self._channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
 
     def wait_for_admission(self, report: str) -> None:
-        """Sends the line `report`, and waits for the parent's answer."""
         self._send(report)
         self._admitted.wait()
 
@@ -324,11 +317,10 @@ class UninterruptedMigrate(Migrate):
         pre_migrate.connect(self._count)
 
     def _count(self, plan: Sized, **kwargs: object) -> None:
-        """Receives `pre_migrate`, and counts the migrations for the progress lines."""
         self._total = self._applied + len(plan)  # The plan of a retry contains only what is left.
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
-        """Holds `uninterrupted` while a migration runs. Django calls this before and after each migration."""
+        """Holds `uninterrupted` while a migration runs."""
         if action == "apply_start":
             self._allow_exit()  # The lock may still be held if the previous try failed, and so reported no success.
             if self._parent.has_disconnected:

@@ -36,9 +36,8 @@ class Command(BaseCommand):
             counts = [counting(), naming()]  # These also record when they stop, so they are stopped last.
             for loop in (*maintenance, *counts):
                 loop.start()
-            # The lifecycle app tracks downloads. `recover_first` resolves those that crashed processes have left open.
             order = StartOrder()
-            order.bound()  # This records that the process is set up, which `recover_first` requires.
+            order.bound()
             # A server on this machine may have the same node id, and would be mistaken for an earlier run of this
             # process. `new_process_owner` therefore appends the process ID.
             lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])

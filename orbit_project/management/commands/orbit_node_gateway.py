@@ -1,7 +1,4 @@
-"""`manage.py orbit_node_gateway --bind :9090`: serves storage nodes over TCP in a separate process.
-
-A *storage node* is a machine that downloads and keeps files for the lifecycle app.
-"""
+"""`manage.py orbit_node_gateway --bind :9090`: serves storage nodes over TCP in a separate process."""
 
 import argparse
 import asyncio
@@ -40,7 +37,7 @@ class Command(ServerCommand):
         )
 
     def check_migrations(self) -> None:
-        """Django calls this before `handle`. The override reports an error as a message, without a traceback."""
+        """Reports an error as a message, without a traceback."""
         with arguments.as_command_errors():
             super().check_migrations()
 
@@ -59,8 +56,7 @@ class Command(ServerCommand):
     async def _serve(self, bind: Address) -> None:
         stop = asyncio.Event()
         on_stop_signal(asyncio.get_running_loop(), stop.set)
-        # The default node id comes from the HTTP address, so an `orbit_serve` on this machine would have the same one.
-        # This process would then supersede it. So unless ORBIT_NODE_ID is set (`given`), the id comes from `bind`.
+        # The default node id comes from the HTTP address, so this process would supersede an `orbit_serve` beside it.
         node_id = settings.ORBIT.given.get("node_id") or default_node_id(bind)
         part = LifecyclePart(
             owner=Owner(node_id),

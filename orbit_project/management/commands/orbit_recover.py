@@ -1,14 +1,11 @@
 """`manage.py orbit_recover`: makes a database that was restored from a backup safe to use.
 
 A backup lacks the tasks that were accepted after it, and does not show which of its own tasks have run since. The
-projects' outboxes still have the entries of the lost tasks. The command takes three steps:
+projects' outboxes still have the entries of the lost tasks. `tasks_app.domain.recovery` decides each task's *fate*.
 
-1. It collects *objections*, the reasons why it must not run, and reports them together. Most exit with status 2.
-2. It passes the entries of the lost tasks to `tasks_app.domain.recovery`, which decides each affected task's *fate*.
-3. It prints the report. The exit status is 3 if some tasks could not be recovered.
-
-A backup that was loaded in a new place counts as a *copy* of the *original* database. The recovery confirms the copy,
-so that servers may use it.
+The *objections*, the reasons why the command must not run, are reported together, mostly with the exit status 2. The
+status is 3 if some tasks could not be recovered. A backup that was loaded in a new place is a copy, which the recovery
+confirms.
 """
 
 import argparse
@@ -87,8 +84,7 @@ class Command(ServerCommand):
         with arguments.as_command_errors():
             objections = list(_objections_to_backup(options["database_id"]))
             if objections:
-                # This is the wrong database, or it cannot be read, so the checks of its contents are skipped. Without
-                # a `last` attempt, `--stopped-at` is compared only with the current time.
+                # This is the wrong database, or it cannot be read, so the checks of its contents are skipped.
                 _refuse_if_any([*objections, *_objections_to_stop(stopped_at, last=None)])
             is_copy = CopyGuard().is_copy()
             if not is_copy:
@@ -114,10 +110,7 @@ class Command(ServerCommand):
 def _find_lost_entries(
     outboxes: Iterable[tuple[str, Iterable[ExportedEntry]]],
 ) -> tuple[list[Entry], list[CommandError]]:
-    """Returns the entries whose tasks the backup lacks, and an objection for each outbox that cannot be used.
-
-    Each outbox is given as its `application/namespace` and its entries.
-    """
+    """Returns the entries whose tasks the backup lacks, and an objection for each outbox that cannot be used."""
     lost: list[Entry] = []
     objections: list[CommandError] = []
     for name, exported in outboxes:
@@ -129,7 +122,6 @@ def _find_lost_entries(
 
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
-    """Yields the lines of the printed report. For each group of tasks, it lists how many have each fate."""
     # If this run only added to a recovery that had already finished, `continues` is the time of that recovery.
     if report.continues is None:
         groups = {
@@ -153,13 +145,11 @@ def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -
 
 
 def _refuse_if_any(objections: Sequence[CommandError]) -> None:
-    """Raises the objections, if there are any, as one error with the exit status of the first."""
     if objections:
         raise CommandError(".\nAlso, ".join(map(str, objections)), returncode=objections[0].returncode)
 
 
 def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
-    """Objects to a database that is empty, needs migrations, or is not the one with `database_id`."""
     executor = MigrationExecutor(connection)
     is_migrated = not executor.migration_plan(executor.loader.graph.leaf_nodes())
     if executor.loader.applied_migrations and not is_migrated:
@@ -194,7 +184,6 @@ def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError
 
 
 def _objections_to_stop(stopped_at: int | None, last: Attempt | None) -> Iterator[CommandError]:
-    """Objects to a `--stopped-at` that is in the future, or before the start of the `last` attempt."""
     if stopped_at is None:
         return
     now_us = database_now_us()

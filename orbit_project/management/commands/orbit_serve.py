@@ -30,8 +30,7 @@ from tasks_app.runtime import readiness
 from tasks_app.runtime.first_start import first_start
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
-# A *copy* is a database that was duplicated from another, and would run the original's tasks again. These roles run no
-# tasks or periodic work, so they may use one.
+# These roles run no tasks or periodic work, so they may use a database that is a copy.
 HTTP_ROLES = ("api", "admin")
 
 
@@ -108,7 +107,6 @@ class Command(BaseCommand):
             raise CommandError("a node process failed to start; see its error above")
 
     def _apply_address(self, address: Address) -> None:
-        """Updates the settings that depend on the address to match the address that was bound."""
         if address == settings.ORBIT.http_addr:
             return
         try:

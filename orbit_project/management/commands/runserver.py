@@ -97,7 +97,7 @@ def _obstacle_to_work() -> str | None:
 
     try:
         require_supported_database(connection)
-        if CopyGuard().is_copy():  # It was duplicated from another database, whose tasks it would run again.
+        if CopyGuard().is_copy():
             command = f"orbit_confirm_copy {DatabaseIdentity.objects.get().database_id}"
             return f"the database is a copy. To run its tasks, schedules and webhooks, run `{command}` and restart"
     except ImproperlyConfigured as error:

@@ -1,8 +1,5 @@
 """Finds out who has sent a request, before the request takes a thread.
 
-Each caller may use only a share of a thread pool, and a *pool key* names that share. The key is the application's ID
-for a valid bearer token, and otherwise the client's address.
-
 Checking a token needs the database, and so a thread. The results are therefore cached. An unknown token is looked up
 once, however many requests carry it, and the lookup uses the share of the client's address. So invalid tokens use no
 application's share, and an application's first request does not wait behind another application's flood.
@@ -65,13 +62,11 @@ class Callers:
             self._pending_lookups[digest].append(callback)
 
     def _look_up(self, token: str, digest: bytes, *, key: str | None) -> None:
-        """Starts the lookup of a token in the pool, on the share of `key`. Raises PoolSaturated."""
         future = asyncio.wrap_future(self._pool.submit(partial(self._owner_of, token.strip()), key=key))
         self._pending_lookups[digest] = []
         future.add_done_callback(partial(self._on_lookup_done, digest))
 
     def _on_lookup_done(self, digest: bytes, future: asyncio.Future[TokenOwner | None]) -> None:
-        """Caches the token's owner, and calls the waiting callbacks with it."""
         # If the lookup has failed, the owner that was cached before stays in use.
         owner, _ = self._cache.pop(digest, (None, 0))
         if (error := future.exception()) is None:

@@ -1,8 +1,7 @@
 """Throttles the callers that overload a node, so that other callers still get prompt responses.
 
-A *caller* is an application (a *tenant*), or the address of a client without a valid token. Fair thread pools are not
-enough in one Python process, because a busy caller's running work competes with all other work for the GIL. So its
-work waits here, before it starts. The throttle has two halves.
+Fair thread pools are not enough in one Python process, because a busy caller's running work competes with all other
+work for the GIL. So its work waits here, before it starts.
 
 `admit` starts or delays each *job*, such as a request or a claim. Every caller may use the same *share*, a fraction of
 one processor. Each job moves the start of its caller's next job later, by its estimated cost divided by the share. For
@@ -20,10 +19,7 @@ Only new work waits. Workers' reports never do, because leases and timeouts keep
 the tenant's next claims instead, which have a separate share. Sockets are always read, because behind a proxy the next
 request on a connection may be another tenant's.
 
-`Load` connects the throttle to the rest of the server: thread pools record the processor time of their jobs in it, and
-the throttle records who is throttled. All code here runs on the event loop.
-
-See docs/internals/decisions/fair-shares.md for the reasons.
+All code here runs on the event loop. docs/internals/decisions/fair-shares.md gives the reasons.
 """
 
 import asyncio
@@ -131,7 +127,7 @@ class _Account:
 
 
 class Throttle:
-    """Admits work by caller: an application, or an anonymous client's address. `run()` adjusts the share."""
+    """Admits work by caller. `run()` adjusts the share."""
 
     def __init__(self, load: Load) -> None:
         self.load = load
@@ -181,7 +177,6 @@ class Throttle:
         account.timer = asyncio.get_running_loop().call_at(account.next_at, self._release, account)
 
     def _release(self, account: _Account) -> None:
-        """Runs the account's next waiting job, and sets the timer for the one after it."""
         account.timer = None
         work = account.take_next()
         if work is not None:
@@ -246,7 +241,6 @@ class Throttle:
         return bool(quiet_tenants) and has_other_caller
 
     def _publish(self) -> None:
-        """Records in `load` whether the server is overloaded, and which callers are throttled or flooding."""
         self.load.is_heavy = self.share < HALF
         accounts = []
         if self.load.is_heavy:
@@ -274,5 +268,4 @@ class Throttle:
 
 
 def _is_full(queue: dict[Work, int]) -> bool:
-    """Whether a caller's waiting jobs of one kind have reached the limit on their number or on their bodies' bytes."""
     return len(queue) >= server_limits.THROTTLED_MAX or sum(queue.values()) > server_limits.THROTTLED_BYTES_MAX

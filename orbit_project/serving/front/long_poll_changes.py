@@ -1,8 +1,4 @@
-"""Finds out, for all long polls together, which of the things that they wait for have changed.
-
-A `Wait` has the key `("task", task ID)` or `("events", namespace ID)`. Its `seen` is the task's revision, or the
-position in the namespace's event feed, that the request saw last. Keys of other kinds are ignored.
-"""
+"""Finds out, for all long polls together, which of the tasks and event feeds that they wait for have changed."""
 
 from collections.abc import Sequence
 
@@ -15,7 +11,7 @@ IDS_PER_QUERY = 500
 
 
 def changed(waits: Sequence[Wait]) -> set[Key]:
-    """Returns the keys of the waits whose revision or feed position has advanced. Runs in a thread; read-only."""
+    """Returns the keys whose revision or feed position has advanced, ignoring unknown kinds. Runs in a thread."""
     # Of several waits for one key, the one that has seen the least decides.
     seen: dict[Key, int] = {}
     since: dict[Key, int] = {}  # the time before which a feed's events are skipped; 0 skips none

@@ -8,7 +8,7 @@ A view that wants to wait answers at once with what it has and the header `X-Orb
 `revision` or `position` is what the view saw, and `since` is the time before which the reader skips events.
 
 The node holds the response until something changes, `wait_ms` have passed since the request arrived, or the node
-begins to shut down (to *drain*). `router.py` then runs the request again, with the environ key `orbit.wait`:
+drains. `router.py` then runs the request again, with the environ key `orbit.wait`:
 
     {…what the header said, "final": true | false}
 
@@ -61,8 +61,7 @@ class LongPolls:
     """The long polls waiting on this node, limited per caller. Use it only from the event loop.
 
     While any are waiting, `changed(waits)` runs in `pool` every 250 ms to detect changes made on other nodes.
-    `pace` says whether the server is *quiet*: nothing has happened lately, and the database will announce the next
-    event. Feeds are then polled less often. Tasks are not, because a task can change without an event.
+    On a quiet server, feeds are polled less often. Tasks are not, because a task can change without an event.
     """
 
     def __init__(
@@ -86,7 +85,6 @@ class LongPolls:
         """
         began_at = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
-        # `may_take` leaves room for others: a caller may have at most three long polls for each place that stays free.
         free_places = server_limits.LONG_POLLS_MAX - self._held.total()
         has_room = may_take(self._held[caller], free_places)
         if self._is_draining or not has_room or began_at >= until:
@@ -133,7 +131,6 @@ class LongPolls:
                 woken.set()
 
     async def _poll(self) -> None:
-        """Asks the database for changes and wakes the requests concerned, until no request is waiting."""
         await asyncio.sleep(POLL_SECONDS)
         while waits := [wait for waiters in self._waiters.values() for wait in waiters.values()]:
             error = None

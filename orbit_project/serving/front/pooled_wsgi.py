@@ -3,8 +3,7 @@
 Under ASGI Django opens a new database connection for every request. As WSGI in long-lived threads the same view answers
 three times as many requests, with one connection for each thread.
 
-An *exchange* is one request together with the means to answer it. Only the event loop may write to it, so a thread
-passes such calls to `in_loop`. `exchange.gone` becomes true when the client disconnects.
+Only the event loop may write to an exchange, so a thread passes such calls to `in_loop`.
 """
 
 from __future__ import annotations
@@ -72,7 +71,7 @@ def _call_application(
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
     environ[long_polling.ENVIRON_WAIT] = wait
-    status_and_headers: list[Any] = []  # `start_response` stores the status and the headers here.
+    status_and_headers: list[Any] = []
 
     def start_response(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
         status_and_headers[:] = [status, headers]
@@ -126,7 +125,7 @@ def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | No
         else:
             parts.append(chunk)
         if exchange.gone:
-            break  # the client has disconnected
+            break
     if file is not None:
         file.seek(0)
     return b"".join(parts), file, size

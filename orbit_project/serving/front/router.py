@@ -1,16 +1,7 @@
 """Routes a complete HTTP request: answered by the server itself, or by Django in a thread, perhaps after a long poll.
 
-`sockets/http_channel.py` calls `HttpFront` in the event loop with an *exchange*: one request, together with the means
-to answer it. `exchange.gone` means that its client has disconnected. An API request takes these steps:
-
-1. `_route` identifies the caller by a `key`: an application's ID, or else the client's address. The throttle and the
-   thread pools give each key its own share.
-2. `_admit` waits until the throttle lets this caller start more work.
-3. `_start` runs Django in a thread.
-4. `_on_wsgi_done` sends the response. If the view has asked to wait, `_long_poll` runs it again after each change.
-
-Requests for pages skip the first two steps. During a *drain*, the graceful shutdown, the API stays open until
-`close_api`, because running tasks may need it.
+An API request waits for the throttle before it gets a thread, and a request for a page does not. During a drain, the
+API stays open until `close_api`, because running tasks may need it.
 """
 
 from __future__ import annotations
@@ -83,7 +74,6 @@ class HttpFront:
             exchange.fail(error)
 
     def _route(self, exchange: OrbitRequest) -> None:
-        # `callers.identify` calls its callback with the owner, at once or after it has looked up the request's token.
         head, path = exchange.head, exchange.head.path
         if (head.header("upgrade") or "").strip().lower() == "websocket":
             self.callers.identify(head, partial(self._upgrade, exchange))
@@ -107,7 +97,6 @@ class HttpFront:
             self._start(exchange, key, self.pages_pool)
 
     def _serves(self, path: bytes) -> bool:
-        """Whether this server has a role that serves `path`."""
         if path.startswith(API_PREFIX):
             return "api" in self.roles
         if path.startswith(b"/static/"):
@@ -165,7 +154,6 @@ class HttpFront:
         future.add_done_callback(done)
 
     def _on_wsgi_done(self, exchange: OrbitRequest, key: str, future: Future[Response | None]) -> None:
-        """Sends Django's response, or begins a long poll if the view asked to wait."""
         if (error := future.exception()) is not None:
             exchange.fail(error)
             return
@@ -173,7 +161,6 @@ class HttpFront:
         if response is None:  # The thread has streamed the response.
             exchange.end_stream()
             return
-        # A view sets this header to ask that the request be run again after a change.
         header = response.pop_header(long_polling.HEADER)
         if header is None or exchange.gone:
             self._respond(exchange, key, response)
@@ -189,7 +176,6 @@ class HttpFront:
         try:
             while header is not None:
                 wait = parse_wait(header)
-                # `hold` returns False after a change, and True if the time is up or the server has begun to drain.
                 is_final = await self.long_polls.hold(
                     wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
                 )
@@ -204,7 +190,6 @@ class HttpFront:
             self._respond(exchange, key, response)
 
     async def _rerun(self, exchange: OrbitRequest, key: str, wait: dict[str, Any]) -> Response:
-        """Runs a long poll's view again, once the throttle and the API pool allow it."""
         admitted = asyncio.Event()
         self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
         await admitted.wait()

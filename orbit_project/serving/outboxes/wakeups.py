@@ -39,7 +39,6 @@ class WakeUp(threading.Event):
         if not self._listener.listen():  # The socket's name is not available, as when another relay has it.
             return super().wait(timeout)
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        # Let the rest of `GATHER_SECONDS` pass since the last wake-up.
         super().wait(self._woken_at + GATHER_SECONDS - time.monotonic())
         if self._listener.wait(deadline - time.monotonic(), self):  # Setting this event ends the wait.
             self._listener.clear()  # Discards further datagrams, because one round serves them all.

@@ -1,9 +1,7 @@
 """The channel between a supervisor and one of its processes, for accepted connections and heartbeats.
 
-The supervisor sends one byte with the descriptor of each connection. Periodically, and whenever it takes a connection,
-the process reports how many connections it holds and how many it has taken. The first report means that the process is
-ready, and missing reports mean that it hangs. Connections that it has not taken when it exits go to another process.
-End of stream means that the other side has exited.
+The supervisor sends one byte with the descriptor of each connection. Connections that a process has not taken when it
+exits go to another. End of stream means that the other side has exited.
 """
 
 import socket
@@ -25,8 +23,6 @@ class Receiver:
 
     def take(self, held: int) -> socket.socket | None:
         """Returns the next connection, or None if no descriptor came. Raises EOFError if the supervisor has exited.
-
-        `held` is the number of connections that the process has so far.
 
         The new connection is reported at once, before anything is read from it. If this process exited after a read
         but before the report, the supervisor would hand a partly read request to another process.

@@ -1,9 +1,7 @@
 """Provides the `process_…` metrics (CPU seconds, memory and open files) for a node with several processes.
 
-In such a node, prometheus_client writes the value of every counter and gauge to a file in a shared directory, and
-`/metrics` combines those files. But the library's own `process_…` metrics are not counters or gauges. A collector
-computes them on demand, so they never reach the directory. This module copies them into counters and gauges of the
-same names.
+`/metrics` combines the files in which each process stores its counters and gauges. prometheus_client computes its own
+`process_…` metrics on demand, so they never reach those files. This module copies them into metrics of the same names.
 """
 
 from typing import Final
@@ -17,10 +15,7 @@ STORE_SECONDS = 2.0
 
 
 def storing(load: Load = UNLOADED) -> Loop:
-    """Returns a periodic loop, not yet started, that copies this process's resource usage to the shared metrics.
-
-    `load` tells the loop whether the server is overloaded, as it does for every periodic loop.
-    """
+    """Returns a loop, not yet started, that copies this process's resource usage to the shared metrics."""
     read = ProcessCollector(registry=None).collect
     metrics = {family.name: _shared(family) for family in read()}
     cpu_seconds = 0.0  # as last stored
@@ -49,6 +44,5 @@ def _shared(family: Metric) -> Counter | Gauge:
     """
     if family.type == "counter":
         return Counter(family.name, family.documentation, registry=None)
-    # `/metrics` combines the values of the living processes: it shows the earliest start, and sums the other gauges.
     mode: Final = "livemin" if family.name == "process_start_time_seconds" else "livesum"
     return Gauge(family.name, family.documentation, registry=None, multiprocess_mode=mode)

@@ -3,9 +3,6 @@
 The supervisor accepts each connection and passes it to the process with the fewest connections. Each process acts as a
 complete node. A process that exits is restarted, and one that hangs is killed and restarted; meanwhile the others take
 new connections. SIGTERM is forwarded and each process drains itself. The processes also drain if the supervisor dies.
-
-A `Sender` is the supervisor's end of the channel to one process. Through it, the process regularly *reports* its number
-of connections. The first report means that the process is *ready*, and missing reports mean that it hangs.
 """
 
 import asyncio
@@ -102,7 +99,6 @@ class Supervisor:
         return status, sender.is_ready
 
     async def _start(self, number: int, metrics: str) -> tuple[Sender, Process]:
-        """Starts process `number`, with a channel to it. `metrics` is the directory of the shared metrics."""
         environ = {
             **os.environ,
             "ORBIT_NODE_ID": f"{settings.ORBIT.node_id}/{number}",
@@ -194,7 +190,6 @@ class Supervisor:
 
 
 def restart_delay(previous: float, *, ran_seconds: float) -> float:
-    """Returns the seconds to wait before a restart: 0 after a stable run, otherwise doubling each time."""
     if ran_seconds >= STABLE_RUN_SECONDS:
         return 0.0
     return min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)

@@ -2,11 +2,6 @@
 
 Unlike in Daphne, HTTP goes to `front/router.py` instead of through ASGI, timeouts use the monotonic clock, connections
 are limited, shutdown does not wait for uploads, and clients cannot set Daphne's own headers.
-
-`node.py` creates the server, and calls `listen`, or `take_from` under a supervisor. Each new connection becomes a
-*channel* (`http_channel.py`), which passes its complete requests to the router. For a WebSocket handshake, the router
-calls `upgrade`, which replaces the channel with a WebSocket (`websockets.py`). Daphne then asks for the connection's
-*application*, which here means an ASGI application and not a tenant.
 """
 
 from __future__ import annotations
@@ -52,7 +47,6 @@ class OrbitPort(tcp.Port):
     transport = PromptConnection
 
     def doRead(self) -> None:
-        """Accepts a few connections. Twisted calls this when the listening socket has some."""
         self.numberAccepts = server_limits.ACCEPTS_PER_TURN
         super().doRead()
         self._accept_only_with_spare()
@@ -109,11 +103,9 @@ class OrbitServer(Server):
         websocket_application: AsgiApplication,
         message_bytes_max: Mapping[bytes, int],
     ) -> None:
-        # This raises if the installed libraries lack a private member through which the limits are applied.
         require_hooks()
         # Daphne requires an endpoint, but never opens this one: `listen` or `take_from` supplies the connections.
         super().__init__(websocket_application, endpoints=["unused"], signal_handlers=False, server_name="")
-        # The connections and their requests use most of these public attributes.
         self.silence_seconds = configuration.silence_timeout_ms / 1000
         self.trusted_proxies = configuration.trusted_proxies
         self.front = front
@@ -201,7 +193,6 @@ class OrbitServer(Server):
             websocket.serverClose(CLOSE_RESTART, "the node is shutting down")
 
     async def _tick(self) -> None:
-        """Runs the `each_tick` callbacks and checks the timeouts of all connections, every `TICK_SECONDS`."""
         while True:
             await asyncio.sleep(server_limits.TICK_SECONDS)
             now = time.monotonic()
@@ -232,7 +223,7 @@ class OrbitServer(Server):
         handshake = _handshake_bytes(request)
 
         # The request ends here, without an HTTP response.
-        request.release_upload()  # Subtracts its body from `uploads_bytes`.
+        request.release_upload()
         self.exchanges.discard(request)
 
         transport = channel.detach_transport()
@@ -270,7 +261,6 @@ class OrbitServer(Server):
         return inbox
 
     def _application_ended(self, protocol: OrbitWebSocket, task: asyncio.Task[None]) -> None:
-        """Forgets the application. If it has raised, logs the error and closes its WebSocket."""
         del self._applications[protocol]
         if not task.cancelled() and (error := task.exception()) is not None:
             telemetry.websocket_failed(error)

@@ -30,7 +30,7 @@ class PromptConnection(tcp.Server):
         self.set_caller(client[0])
 
     def set_caller(self, caller: str) -> None:
-        """Assigns this socket to `caller`, an application or an address. `SOCKETS` reads callers in turn."""
+        """Assigns this socket to `caller`, because `SOCKETS` reads callers in turn."""
         if self.connected:
             SOCKETS.callers[self.fileno()] = caller
 

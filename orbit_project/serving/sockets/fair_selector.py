@@ -3,8 +3,7 @@
 One thread reads from all connections. Thousands of one caller's sockets can be ready at once, for example after another
 node fails. Without turns, every other caller would wait seconds for all of them to be read.
 
-A socket's *caller* is the application that last used it, or else its peer's address. An iteration of the event loop is
-*contended* if more sockets are ready than it may read.
+An iteration of the event loop is *contended* if more sockets are ready than it may read.
 """
 
 import selectors

@@ -4,15 +4,6 @@ Daphne buffers the whole body before the application runs, and waits for slow cl
 the size of a body as it streams in, the total time for headers and body, the time that a response may stay unread, and
 the memory used by all bodies together.
 
-A *channel* is one connection. Twisted parses its input, and calls the methods in camelCase in this order:
-
-1. The channel's `dataReceived` starts the deadline for the headers, and `headerReceived` checks each header.
-2. The channel's `allHeadersReceived` extends the deadline, and the request's `gotLength` checks the body's length.
-3. The request's `handleContentChunk` stores each piece of the body.
-4. The channel's `allContentReceived` ends the deadline, and the request's `requestReceived` passes it to the router
-   (`front/router.py`). From then on, the request is also called an *exchange*.
-5. The router calls `respond`. After the response, the channel's `requestDone` starts the deadline for idle connections.
-
 A large response body is *spooled*, which means that it is sent from a temporary file. If the response is *streamed*, a
 thread is still appending to that file.
 """
@@ -79,7 +70,7 @@ class OrbitRequest(http.Request):
         """Does nothing, because Django parses the cookies."""
 
     def gotLength(self, length: int | None) -> None:
-        """Sets the body limit for the path, and refuses a larger declared length. Called after the headers."""
+        """Refuses a declared length over the path's limit. Twisted calls this after the headers."""
         target, _ = origin_form(self.channel._path)
         path = unquote_to_bytes(target.split(b"?", 1)[0])
         self._body_bytes_max = _body_bytes_max(path)
@@ -88,7 +79,6 @@ class OrbitRequest(http.Request):
             self.channel.refuse(refusals.body_too_large(self._body_bytes_max))
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Stores a piece of the body, unless that exceeds the request's limit or the budget of all uploads."""
         if self.channel.is_refused:
             return
         if self._body_bytes + len(data) > self._body_bytes_max:
@@ -115,15 +105,14 @@ class OrbitRequest(http.Request):
             self.respond(refusal)
         else:
             self.server.exchanges.add(self)
-            self.server.front(self)  # Routes the request. `respond`, `refuse` or `fail` is called now or later.
+            self.server.front(self)  # `respond`, `refuse` or `fail` is called now or later.
 
     def drop_body(self) -> None:
-        """Frees the body early. The router calls this for a request whose refusal it delays."""
+        """Frees the body early, for a request whose refusal is delayed."""
         self.body, self.content = b"", BytesIO()
         self.release_upload()
 
     def release_upload(self) -> None:
-        """Returns the body's memory to the node's upload budget."""
         self.server.uploads_bytes -= self._body_bytes
         self._body_bytes = 0
 
@@ -183,9 +172,7 @@ class OrbitRequest(http.Request):
 
     def _head_of(self, response: Response) -> bytes:
         """Encodes the status line and the headers, with those that the server itself must set."""
-        server_headers = {
-            "Date": _http_date(int(time.time()))
-        }  # These replace the response's headers of the same names.
+        server_headers = {"Date": _http_date(int(time.time()))}
         if response.is_streamed:
             server_headers["Transfer-Encoding"] = "chunked"
         elif response.status not in NO_BODY_STATUSES:
@@ -233,7 +220,6 @@ class OrbitRequest(http.Request):
             self._file = None
 
     def _ended(self, *, client_gone: bool) -> None:
-        """Releases the request's memory and callbacks, and writes its access log line once."""
         self.release_upload()
         self._gone_callbacks = []
         if self in self.server.exchanges:

@@ -1,16 +1,8 @@
 """Adds limits, timeouts and flow control to Daphne's WebSocket protocol, so that no peer can exhaust the server.
 
-An ASGI *application* serves each connection. It takes the peer's messages from an `Inbox`, and calls `send`.
-
-- Handshake: the application refuses one by sending `websocket.close` with a close code. `refusals.of_handshake` maps
-  that code to an HTTP status, and the client gets the API's usual JSON error.
-- Reading: it pauses while the inbox is full (64 messages or 2 MiB). A frame that is too long for the connection's path
-  is not read, and closes the connection with the code 1009. There is no compression.
-- Writing: `send` waits while the client does not read. A connection with 4 MiB or 5 s of unsent data is aborted. An
-  application can also hold back bulk data with the scope's `wait_for_reader` (see `read_receipts.py`).
-- Timeouts: the server calls `check` periodically, which pings the peer and disconnects one that does not respond.
-
-Methods in camelCase override those of Daphne and Autobahn, or are called by Twisted's transport.
+Reading pauses while the application's `Inbox` is full, and `send` waits while the client does not read. A connection
+with too much unsent data is aborted. The application refuses a handshake with a close code, which becomes an HTTP
+status and the API's usual JSON error.
 """
 
 from __future__ import annotations
@@ -40,10 +32,7 @@ _CLOSE_REASON_BYTES_MAX = 123  # A close frame has at most 125 bytes, two of whi
 
 
 class Inbox(asyncio.Queue[dict[str, Any]]):
-    """The messages that the application has not taken yet; resumes reading when there is room again.
-
-    `asyncio.Queue` calls `_put` and `_get` for each message that is added or taken.
-    """
+    """The messages that the application has not taken yet. It resumes reading when there is room again."""
 
     def __init__(self, protocol: OrbitWebSocket) -> None:
         super().__init__()
@@ -162,7 +151,6 @@ class OrbitWebSocket(WebSocketProtocol):
         self.receipts.on_pong(payload)
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:
-        """Puts a message in the application's inbox, and pauses reading if that fills it."""
         if self.application_queue is None or self.state != self.STATE_OPEN:
             return
         if isBinary:
@@ -179,7 +167,6 @@ class OrbitWebSocket(WebSocketProtocol):
             self.transport.pauseProducing()
 
     def resume_reading(self) -> None:
-        """Resumes reading after the application has consumed frames."""
         if self.is_reading_paused and not self.is_disconnected:
             self.is_reading_paused = False
             self.last_activity_at = time.monotonic()
@@ -258,7 +245,6 @@ class OrbitWebSocket(WebSocketProtocol):
             self.sendCloseFrame(code=code or _CLOSE_NORMAL, reasonUtf8=reason_bytes or None)
 
     def handle_exception(self, exception: BaseException) -> None:
-        """Ends the connection after its application has raised an exception."""
         if self.state == self.STATE_CONNECTING:
             self._refuse_handshake(Refusal(500, Unavailable("the handshake failed")))
         else:

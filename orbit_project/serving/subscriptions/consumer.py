@@ -1,8 +1,4 @@
-"""Serves the WebSocket of one subscriber: a client to which the server pushes a namespace's event feed.
-
-Its `Subscription` has what it asked for and how far it has read. It may also ask for the *depths* (backlogs) of some
-queues. `Subscribers` schedules the reads and the waits of all subscribers.
-"""
+"""Serves the WebSocket of one subscriber."""
 
 import asyncio
 import math
@@ -88,7 +84,6 @@ class EventConsumer(AsyncWebsocketConsumer):
             if now >= heartbeat_at:
                 heartbeat_at = _next_tick(now, HEARTBEAT_SECONDS)
                 await self.send(subscription.heartbeat())
-            # A subscriber that is behind reads its next page at once. One at the feed's end waits for a change.
             if not subscription.is_behind:
                 await self._subscribers.wait(subscription, until=min(heartbeat_at, depths_at))
 

@@ -1,10 +1,6 @@
 """Reads the event feed once for a group of subscribers, so that many subscribers do not mean many queries.
 
-`subscribers.py` forms the groups with `group_key`, and calls `read` for each. That reads one page which covers what any
-member may need, and each member then picks its own messages from the page.
-
-The feed's *entries* are the events of tasks and the statuses of operation intents. A subscriber's `place` has its
-`position` in the feed, and a time `since`. It skips the entries from before that time, or none if `since` is 0.
+One page covers what any member may need, and each member picks its own messages from it.
 """
 
 from collections.abc import Hashable, Sequence
@@ -25,7 +21,6 @@ def read(group: Sequence[Subscription]) -> Outcomes:
 
     It checks the credentials again, as each request for the feed would.
     """
-    # A credential that is no longer valid is missing from the result, and `authorize` raises for None.
     principals = authenticate_again({subscription.principal.credential_id for subscription in group})
     outcomes: Outcomes = {}
     for subscription in group:

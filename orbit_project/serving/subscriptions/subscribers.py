@@ -1,10 +1,6 @@
 """Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop.
 
-A *subscriber* is a WebSocket client that receives a namespace's feed: the events of tasks, the statuses of operation
-intents, or both. Its consumer (`consumer.py`) enters `admitted`, and then alternates between `read` and `wait`.
-
-Subscribers who ask for a similar read at the same time form a *group*, and one query serves them all. They wait through
-`LongPolls`, which checks for changes once for everyone who waits. A *drain* is the node's graceful shutdown.
+They wait through `LongPolls`, which checks for changes once for everyone who waits.
 """
 
 import asyncio
@@ -32,9 +28,7 @@ from workers_app.hint_relay import HintRelay
 
 DRAINING: Final = "the node is shutting down; connect to another node"
 READ_SECONDS_MIN: Final = 0.1  # between two reads at the end of a busy feed
-# A wait has the key `(kind, namespace ID)`. A wait of the kind "events" ends at each new task event, which the imported
-# function `changed` detects. Subscribers who want no task events must not be woken by them. They use the kind below,
-# which `changed` ignores.
+# Subscribers who want no task events must not be woken by them, so they wait with this kind, which `changed` ignores.
 _NO_EVENTS: Final = "no events"
 
 
@@ -42,7 +36,7 @@ class Subscribers:
     """A part of the node. Subscribers wait as long polls do, so nothing is polled while there are none."""
 
     name = "subscribers"
-    # During a drain, the node reads these two attributes of each part. With these values, subscribers never delay it.
+    # Subscribers never delay a drain.
     is_drained = True
     attempts_running = 0
 
@@ -74,7 +68,6 @@ class Subscribers:
         application_id, limit = subscription.principal.application_id, server_limits.SUBSCRIBERS_MAX
         if self.is_draining:
             raise Unavailable(DRAINING)
-        # One application may have at most three subscribers for each unused place, to leave others room.
         if not may_take(self._counts[application_id], limit - self._counts.total()):
             await asyncio.sleep(REFUSAL_SECONDS)  # Otherwise a rejected client would reconnect immediately.
             raise Unavailable(f"the application has its share of this node's {limit} subscribers; try another node")
@@ -102,7 +95,6 @@ class Subscribers:
     async def _read_group(self, key: Hashable, application_id: str) -> shared_reads.Outcomes:
         """Runs a read in a thread. An application's groups take turns, which leaves threads for its requests."""
         async with self._read_locks.setdefault(application_id, asyncio.Lock()):
-            # The throttle sets the event at once, or later if the application is overloading the server.
             admitted = asyncio.Event()
             self._throttle.admit(application_id, Kind.LONG_POLL, admitted.set, is_tenant=True)
             await admitted.wait()
@@ -115,7 +107,7 @@ class Subscribers:
     async def wait(self, subscription: Subscription, *, until: float) -> None:
         """Waits for a change that the subscriber wants, a drain, or that time of the monotonic clock."""
         principal, now = subscription.principal, time.monotonic()
-        position, since = subscription.place  # how far it has read, and the time before which it skips entries
+        position, since = subscription.place
         wait_ms = math.ceil((until - now) * 1000)
         options = {"operations": subscription.with_operations, "since": since}  # `_changed` reads `wait.document`.
         kind = "events" if subscription.with_events else _NO_EVENTS

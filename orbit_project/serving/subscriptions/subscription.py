@@ -1,13 +1,4 @@
-"""Parses a subscriber's request, and selects its messages from the pages of the feed.
-
-A *subscriber* is a WebSocket client that receives a namespace's feed. The feed's *entries* are the events of tasks
-(`Event`) and the statuses of operation intents (`Notification`). A subscriber can also ask for the *depth* (the
-backlog) of some queues.
-
-`shared_reads.py` reads one `Page` for several subscribers, and passes it to each one's `advance`. That picks the
-entries after the subscriber's *place*, which is a position in the feed with a time `since`. Entries from before that
-time are skipped. Each message has its place as a *cursor*, with which the client can resume after a disconnect.
-"""
+"""Parses a subscriber's request, and selects its messages from the pages of the feed."""
 
 import time
 from collections.abc import Sequence
@@ -46,10 +37,7 @@ class Page:
         self._messages: dict[Start, str] = {}
 
     def message(self, entry: Event | Notification, since: int, complete_from: int) -> str:
-        """Returns the entry's message for a subscriber with these times.
-
-        The message's cursor includes them, so the message is cached separately for each pair.
-        """
+        """Returns the entry's message. Its cursor includes the two times, so it is cached for each pair."""
         assert entry.position is not None
         start = Start(Place(entry.position, since), complete_from)
         if start not in self._messages:
@@ -117,7 +105,6 @@ class Subscription:
         return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.place, self._complete_from))
 
     def _wants(self, entry: Event | Notification) -> bool:
-        """Whether the entry comes after this subscriber's place, and its credential may see it."""
         was_read = (entry.position or 0) <= self.place.position
         if was_read or from_datetime(entry.created_at) < self.place.since:
             return False

@@ -32,7 +32,6 @@ class OrbitError(Exception):
 
     @classmethod
     def combined(cls, errors: Sequence[Self]) -> Self:
-        """One error with the messages and the details of all these."""
         details = [detail for error in errors for detail in error.details]
         whole = cls(". Also, ".join(error.message for error in errors), details=details)
         whole.parts = errors
@@ -40,7 +39,6 @@ class OrbitError(Exception):
 
     @classmethod
     def about(cls, field: str, reason: str, message: str | None = None, **variables: Any) -> Self:
-        """An error whose one detail names a field and the rule that it broke."""
         return cls(message, details=[{"field": field, "reason": reason, **variables}])
 
     def as_json(self) -> dict[str, Any]:
@@ -58,18 +56,15 @@ class InvalidArgument(OrbitError):
 
     @classmethod
     def field(cls, field: str, reason: str, **variables: Any) -> Self:
-        """Like `about`, with a message made of field and reason."""
         return cls.about(field, reason, f"{field}: {reason}" if field else reason, **variables)
 
 
 def require_range(field: str, value: int | None, lowest: int, highest: int) -> None:
-    """Raises InvalidArgument for a value outside `lowest` to `highest`; None stands for "no limit" and passes."""
     if value is not None and not lowest <= value <= highest:
         raise InvalidArgument.field(field, f"must be {lowest} to {highest}", minimum=lowest, maximum=highest)
 
 
 def require_length(field: str, text: str | None, lowest: int, highest: int) -> None:
-    """Raises InvalidArgument if the length of `text` is outside `lowest` to `highest`. None (omitted) passes."""
     if text is not None and not lowest <= len(text) <= highest:
         reason = f"must be {lowest} to {highest} characters"
         raise InvalidArgument.field(field, reason, minimum=lowest, maximum=highest)

@@ -1,7 +1,4 @@
-"""Model fields that behave the same on every database engine: exact times, exact text, ids.
-
-`connection.dialect` is added by Orbit's database backends, and knows the column types of the connection's engine.
-"""
+"""Model fields that behave the same on every database engine. Orbit's backends add `connection.dialect`."""
 
 from datetime import datetime
 from typing import Any, TypeVar

@@ -86,7 +86,6 @@ def to_datetime(at_us: int) -> datetime:
 
 
 def from_datetime(moment: datetime) -> int:
-    """Raises ValueError for a naive datetime, which is ambiguous."""
     if moment.tzinfo is None:
         raise ValueError("the datetime must have a time zone")
     return (moment - _EPOCH) // timedelta(microseconds=1)

@@ -1,10 +1,4 @@
-"""Orbit's fixed limits, each with its unit in the name.
-
-These limits are part of the public contract. Tunable values are settings (`orbit_project/config/configuration.py`).
-Relations between limits are asserted at the end, so a change that breaks one fails at import.
-
-AGED and STRICT are the two priority policies of a namespace. A plan is a schedule.
-"""
+"""Orbit's fixed limits, which are part of the public contract. Tunable values are settings. A plan is a schedule."""
 
 # ruff: noqa: F403, F405
 from tasks_app.shared import backoff, cron

@@ -1,7 +1,6 @@
 """Fair shares: how much of a shared resource (threads, queue slots, connections) one application may hold.
 
-An application can use at most 75% of the capacity that the others leave. A single application gets 75%, a second one
-75% of the rest, and so on. An application that holds nothing may always take the last unit.
+An application can use at most 75% of what the others leave. One that holds nothing may always take the last unit.
 """
 
 from typing import Final

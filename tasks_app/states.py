@@ -79,8 +79,6 @@ class WaitKind(models.TextChoices):
 
 
 class StepState(models.TextChoices):
-    """What is known of a step of a task."""
-
     OPEN = "OPEN", "Open"  # started, with an unknown outcome
     DONE = "DONE", "Done"
     SIGNAL = "SIGNAL", "Signal"  # DONE as well: a message to the task, recorded like a step
@@ -115,8 +113,6 @@ class Finding(models.TextChoices):
 
 
 class EventType(models.TextChoices):
-    """What an event in a task's history records."""
-
     ACCEPTED = "ACCEPTED"
     STARTED = "STARTED"
     PROGRESS = "PROGRESS"
@@ -138,8 +134,7 @@ class EventType(models.TextChoices):
     WAITING = "WAITING"
 
 
-# An event normally increments the task's revision, which is its version number. The following events do not, because
-# they are frequent and would make a cancel that names a revision fail with a conflict.
+# These events do not increment the task's revision: they are frequent, and would make a cancel that names one conflict.
 EVENTS_WITHOUT_REVISION = frozenset(
     {EventType.YIELDED, EventType.PROGRESS, EventType.SIGNALED}
     | {EventType.STEP_BEGUN, EventType.STEP_DONE, EventType.STEP_UNDONE}
@@ -154,8 +149,6 @@ class Policy(models.TextChoices):
 
 
 class RetryMode(models.TextChoices):
-    """When a task may be run again."""
-
     NEVER = "NEVER", "Never"
     SAFE = "SAFE", "Safe"  # The task is safe to repeat, even after a lost lease.
     # Only when the task asks for it. It is stored as NEVER with a flag.
@@ -163,8 +156,6 @@ class RetryMode(models.TextChoices):
 
 
 class RetryPriority(models.TextChoices):
-    """Whether a retry keeps the task's priority or gets a lower one."""
-
     KEEP = "KEEP", "Keep"
     LOWER = "LOWER", "Lower"
 

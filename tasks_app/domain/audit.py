@@ -51,5 +51,4 @@ def entry(
 
 
 def write(tx: Tx, actor: Actor, action: str, object_type: str, object_id: str, **more: Any) -> None:
-    """Writes one entry now; the further arguments are those of `entry`."""
     tx.insert("orbit_audit_entry", AUDIT_COLUMNS, [entry(tx, actor, action, object_type, object_id, **more)])

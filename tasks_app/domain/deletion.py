@@ -1,7 +1,5 @@
 """Deletes plans and queues. Their rows stay, because history refers to them (docs/internals/decisions/deleting.md).
 
-A queue can be deleted only if no plan (schedule) submits to it, no task needs it, and no worker serves it.
-
 Both deletions lock the namespace first. So does every change that sets which queue a plan submits to, and so no plan
 can begin to use a queue while it is being deleted.
 """
@@ -57,10 +55,6 @@ def delete_plan(
 
 
 def _is_declared_by_running_worker(tx: Tx, plan: Plan) -> bool:
-    """Whether a running worker has the plan in its code, and so would create it again.
-
-    A plan's `source` is the program that declares it, if any. The plan is `removed` once that program no longer does.
-    """
     return plan.source is not None and not plan.removed and sources.is_running(tx, plan.namespace_id, plan.source)
 
 
@@ -91,11 +85,7 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
 
 
 def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecondition]:
-    """Yields objections to deleting the queue if plans submit to it.
-
-    A paused plan counts, because it can be resumed. A removed plan does not: if its code declares it again, its queue
-    is checked then.
-    """
+    """A paused plan counts, because it can be resumed. A removed plan's queue is checked when it is declared again."""
     in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
     submitting_plans = []
@@ -113,11 +103,7 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
 
 
 def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:
-    """Yields objections to deleting the queue if it has unfinished tasks or dead letters.
-
-    The caller must have locked the queue and closed its count parts (the servers' own rows for its counts), so that
-    no transaction can add or end a task.
-    """
+    """The caller must have locked the queue and closed its count parts, so that nothing can add or end a task."""
     if queue.unfinished:
         message = "the queue has unfinished tasks; wait for them, or cancel or resolve them"
         yield FailedPrecondition.about("queue_id", "has unfinished tasks", message, current=queue.unfinished)

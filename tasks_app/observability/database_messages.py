@@ -46,7 +46,7 @@ def safe_message(error: BaseException) -> str:
 def without_data(text: str, error: BaseException) -> str:
     """Replaces each driver's message in a text about `error`, such as its traceback, with the part that is safe.
 
-    It searches the whole text, because an exception that wraps a driver's error, such as Django's, repeats the message.
+    It searches the whole text, because Django's wrapping exception repeats the message.
     """
     # One message may contain another, so the longest is replaced first.
     longest_first = sorted(_with_causes(error), key=lambda cause: len(str(cause)), reverse=True)
@@ -59,7 +59,6 @@ def without_data(text: str, error: BaseException) -> str:
 
 
 def _with_causes(error: BaseException) -> list[BaseException]:
-    """Returns `error` and every exception that it reaches through `__cause__` and `__context__`, each once."""
     chain = [error]
     for link in chain:  # The loop also visits what it appends.
         # A missing cause or context is replaced by `link`, which is in the chain already.
@@ -69,7 +68,6 @@ def _with_causes(error: BaseException) -> list[BaseException]:
 
 
 def _safe_part(error: BaseException) -> str:
-    """Returns what may be logged of a driver's error: its message, or a note that the message is withheld."""
     code = code_of(error)
     diagnostics = getattr(error, "diag", None)  # Only PostgreSQL's driver has these.
     if not code:  # The error comes from the driver itself, and not from the server.
@@ -84,7 +82,6 @@ def _safe_part(error: BaseException) -> str:
 
 
 def _is_about_connection(error: BaseException) -> bool:
-    """Whether the class of a driver's error shows that the error is about the connection, and so quotes no data."""
     # SQLite's driver also raises OperationalError for a value that it cannot decode, and quotes the value.
     if type(error).__module__ == "sqlite3":
         return False

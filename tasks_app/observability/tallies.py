@@ -29,7 +29,7 @@ _FIRST_RUN_BUCKET: Final = THROUGHPUT_COUNTERS + 1
 COUNTERS_PER_KEY: Final = _FIRST_RUN_BUCKET + len(RUN_BUCKETS_MS) + 1
 
 Key = tuple[int, str, int]  # the beginning of a minute, queue_id, handler_ref
-Tallies = dict[Key, list[int]]  # the counters of COUNTED, the wait time buckets, UNKNOWN and the run time buckets
+Tallies = dict[Key, list[int]]
 
 _EVENT_INDEXES: Final = {event: index for index, event in enumerate(COUNTED)} | {EventType.UNKNOWN: THROUGHPUT_COUNTERS}
 _lock = threading.Lock()

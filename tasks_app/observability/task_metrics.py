@@ -1,7 +1,7 @@
 """The metrics and log lines that name a task's tenant, queue and handler.
 
 The code that runs tasks has only their IDs, and must not wait for a query. So the first records of a queue and handler
-wait in memory, until a background loop has looked up their names. Later ones are recorded at once.
+wait in memory, until a background loop has looked up their names.
 """
 
 import logging

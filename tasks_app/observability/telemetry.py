@@ -65,10 +65,7 @@ class TokenOwner(NamedTuple):
 
 
 def should_log(*failure: str) -> bool:
-    """Returns whether to log the failure that these strings identify, and if so, records it as logged.
-
-    An outage may last for hours, so each failure is logged twice a minute at most.
-    """
+    """Whether to log the failure that these strings identify now. An outage may last for hours, so logs are spaced."""
     now = time.monotonic()
     with _lock:
         logged_at = _logged_at.get(failure)
@@ -91,16 +88,12 @@ def database_failed(what: str, error: BaseException) -> None:
 
 
 def shared_transaction_failed(what: str, error: BaseException) -> None:
-    """Logs an internal error in a transaction that several requests share.
-
-    A bug on a hot path can fail every transaction, so it is logged at intervals.
-    """
+    """Logs an internal error at intervals, because a bug on a hot path can fail every transaction."""
     if should_log(what, type(error).__name__):
         logger.error("internal error; retrying the work in separate transactions", extra={"what": what}, exc_info=error)
 
 
 def loop_failing(loop: str, error: BaseException) -> None:
-    """Logs the first failure of a periodic loop in an outage. Database errors are logged without a traceback."""
     is_database_error = isinstance(error, Error)
     extra = {"loop": loop, **error_fields(error)}
     logger.warning(
@@ -113,7 +106,6 @@ def loop_recovered(loop: str) -> None:
 
 
 def database_retries() -> dict[str, int]:
-    """How often this process retried a transaction, by the database's error code."""
     samples = (sample for metric in DATABASE_RETRIES.collect() for sample in metric.samples)
     totals = (sample for sample in samples if sample.name.endswith("_total"))
     return {total.labels["code"]: int(total.value) for total in totals if total.value}
@@ -125,16 +117,12 @@ def commit_outcome_unknown() -> None:
 
 
 def api_refused(code: str) -> None:
-    """Counts and logs a refused request. The middleware adds the request's ids to the log line."""
     API_REFUSALS.labels(code=code).inc()
     logger.info("request refused", extra={"code": code})
 
 
 def batch_item_failed(error: Exception, *, is_outage: bool) -> None:
-    """Logs an unexpected error in one item of a batch.
-
-    A database outage fails every batch, so it is logged at intervals and without a traceback.
-    """
+    """Logs an unexpected error. An outage fails every batch, so it is logged at intervals and without a traceback."""
     if is_outage:
         database_failed("batch item", error)
     else:
@@ -142,10 +130,7 @@ def batch_item_failed(error: Exception, *, is_outage: bool) -> None:
 
 
 def outbox_entry(result: str, *, entry: str = "", code: str = "") -> None:
-    """Counts a try to send an outbox entry. `result` is "sent", "later" or "refused".
-
-    A refusal needs an operator, so it is also logged, with the entry and the error code.
-    """
+    """Counts a try to send an entry. `result` is "sent", "later" or "refused", which needs an operator."""
     OUTBOX_ENTRIES.labels(result=result).inc()
     if result == "refused":
         logger.error("outbox entry rejected", extra={"entry": entry, "code": code})
@@ -165,20 +150,17 @@ def plan_fired(statuses: Mapping[str, int]) -> None:
 
 
 def counters_drifted(object_id: str, *, unfinished: int, running: int) -> None:
-    """Logs that the counters of a queue or an application are wrong. One server calls it, once per drift."""
     extra = {"id": object_id, "unfinished_off_by": unfinished, "running_off_by": running}
     logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=extra)
 
 
 def due_change_failed(kind: str, error: BaseException, *, failures: int, pause_seconds: float, **names: Any) -> None:
-    """Counts and logs that maintenance failed on one row. It continues with the others."""
     DUE_FAILURES.labels(kind=kind).inc()
     extra = {"kind": kind, "failures": failures, "pause_seconds": pause_seconds, **names}
     logger.error("scheduled state change failed and will be retried", extra=extra, exc_info=error)
 
 
 def lateness_began(applications: Sequence[str], count: int, oldest_seconds: float) -> None:
-    """Logs that a task, lease, deadline or plan is overdue and has not been processed. Logged once, by one node."""
     extra = {"applications": list(applications), "count": count, "oldest_seconds": oldest_seconds}
     logger.error("scheduled state changes are overdue", extra=extra)
 
@@ -188,11 +170,7 @@ def lateness_ended() -> None:
 
 
 def starvation(*, began: bool, **extra: Any) -> None:
-    """Logs that a priority has begun or ceased to starve. Only the server that notices the change calls it.
-
-    A priority starves while its oldest due task has waited longer than `ORBIT_STARVATION_ALERT_MS`. When that ends,
-    `oldest_seconds` is what was last seen.
-    """
+    """Logs that a priority's oldest due task has begun or ceased to wait longer than `ORBIT_STARVATION_ALERT_MS`."""
     if began:
         logger.warning("priority is starving", extra=extra)
     else:

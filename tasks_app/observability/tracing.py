@@ -1,7 +1,6 @@
 """OpenTelemetry spans of accepted requests and claims, with the extra `otel`.
 
-Off unless `start()` was called, which `orbit_project.config.traces` does when the standard `OTEL_…` variables ask for
-it; until then nothing of OpenTelemetry is imported, and each hook is one comparison. Spans carry ids, no payloads.
+Until `start()` is called, nothing of OpenTelemetry is imported. Spans carry ids, and no payloads.
 """
 
 from collections.abc import Iterable, Iterator
@@ -12,7 +11,6 @@ _tracer: Any = None
 
 
 def start(tracer: Any) -> None:
-    """From now on, spans are made with this tracer of OpenTelemetry."""
     global _tracer
     _tracer = tracer
 
@@ -50,10 +48,7 @@ def ids_of(span: Any) -> tuple[str, str, str]:
 
 
 def claimed(offers: Iterable[Any], *, began_ns: int, ended_ns: int, session_id: str) -> None:
-    """Records a claim's span for each offered task that was submitted in a trace. The dispatcher calls this.
-
-    Each span is a child of the span that submitted its task.
-    """
+    """Records a claim's span for each offered task that has a trace, as a child of the span that submitted it."""
     if _tracer is None:
         return
     for offer in offers:

@@ -1,9 +1,8 @@
 """Sends one HTTP request exactly once, with a single overall deadline.
 
 It uses httpcore2, the layer below httpx2, because a client's timeouts apply per read: a peer that sends one byte every
-few seconds would block it forever. Here the DNS lookup, all connection attempts and all socket I/O share one deadline.
-Each request has its own connection, so no pool can resend it. There are no retries, redirects, environment proxies,
-cookies or decompression.
+few seconds would block it forever. Each request has its own connection, so no pool can resend it. There are no
+retries, redirects, environment proxies, cookies or decompression.
 """
 
 import ssl
@@ -65,10 +64,9 @@ def call_once(
     more_headers: Mapping[str, str] | None = None,
     may_reach: Callable[[str], bool] = lambda address: True,
 ) -> CallResult:
-    """Sends the request and returns the response, or why there is none. It never raises for peer or network errors.
+    """Returns the response, or why there is none. It never raises for peer or network errors.
 
-    It never sends twice. `may_reach` filters the numeric addresses that the host resolves to; no other address is
-    tried.
+    `may_reach` filters the numeric addresses that the host resolves to.
     """
     started = time.monotonic()
     backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
@@ -144,10 +142,7 @@ def _timestamp(http_date: str) -> float | None:
 
 
 class _DeadlineBackend(httpcore2.NetworkBackend):
-    """Opens the connection of one call within its deadline, and records how far the call got.
-
-    The connection pool calls `connect_tcp`, and then uses the stream that it returns. Both ignore the pool's `timeout`.
-    """
+    """Opens the connection of one call, and records how far the call got. The deadline replaces the pool's timeouts."""
 
     def __init__(self, deadline: float, may_reach: Callable[[str], bool]) -> None:
         self._inner = httpcore2.SyncBackend()
@@ -158,7 +153,6 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
         self.is_closed_by_peer = False
 
     def remaining(self, error: type[httpcore2.TimeoutException]) -> float:
-        """Returns the seconds until the deadline. Raises `error` if it has passed."""
         seconds = self._deadline - time.monotonic()
         if seconds <= 0:
             raise error("the call timed out")
@@ -194,8 +188,6 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
 
 
 class _DeadlineStream(httpcore2.NetworkStream):
-    """A connection whose reads and writes time out at the call's deadline."""
-
     def __init__(self, inner: httpcore2.NetworkStream, backend: _DeadlineBackend) -> None:
         self._inner, self._backend = inner, backend
 

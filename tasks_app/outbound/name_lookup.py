@@ -1,8 +1,7 @@
 """Resolves a host name within a deadline.
 
-The system resolver cannot be interrupted and has its own timeouts: glibc waits 5 seconds for each name server, twice.
-Each lookup therefore runs in its own thread, which is abandoned at the deadline and exits when the resolver returns.
-The number of these threads is limited. Numeric addresses need no thread.
+The system resolver cannot be interrupted, and glibc waits 5 seconds for each name server, twice. Each lookup therefore
+runs in its own thread, which is abandoned at the deadline.
 """
 
 import socket

@@ -19,20 +19,14 @@ WORK_SILENCE_SECONDS: Final = 0.1  # between two notifications of ready tasks
 
 
 class Announcer:
-    """Sends database notifications, and limits how often it does.
-
-    It has no lock, because a race between threads costs only one more notification.
-    """
+    """Sends notifications at a limited rate. It has no lock, because a race costs only one more notification."""
 
     def __init__(self) -> None:
         self._send: Callable[[], None] = _send_on_own_connection
         self._silent_until = self._work_silent_until = 0.0
 
     def announce(self, *, adds_work: bool) -> None:
-        """Notifies the servers, unless this process has just done so. Call it after the commit.
-
-        `adds_work` says that tasks have become ready, which is announced at shorter intervals.
-        """
+        """Notifies the servers after a commit, unless it has just done so. `adds_work` says that tasks became ready."""
         now = time.monotonic()
         silent_until = self._work_silent_until if adds_work else self._silent_until
         if now < silent_until or not settings.ORBIT.database_notify:
@@ -44,10 +38,7 @@ class Announcer:
 
     @contextmanager
     def sending_with(self, send: Callable[[], None]) -> Iterator[None]:
-        """Sends the notifications with `send` during the block.
-
-        A server passes a function that leaves the sending to its listener, so that no request waits for the database.
-        """
+        """Lets a server leave the sending to its listener, so that no request waits for the database."""
         before, self._send = self._send, send
         try:
             yield

@@ -1,7 +1,4 @@
-"""Skips rows on which maintenance failed, with a growing backoff, so that they do not block other rows.
-
-Each process keeps its own list, in memory.
-"""
+"""Skips rows on which this process's maintenance failed, with a growing backoff, so that they block no others."""
 
 import time
 from collections.abc import Hashable
@@ -24,8 +21,6 @@ T = TypeVar("T", bound=Hashable)
 
 
 class FailureBackoff(Generic[T]):
-    """The failed items of one kind, by id."""
-
     def __init__(self, kind: str) -> None:
         self._kind = kind
         self._failures: dict[T, tuple[int, float]] = {}  # id -> (consecutive failures, time until which it is skipped)
@@ -35,7 +30,6 @@ class FailureBackoff(Generic[T]):
         return item_id in self._failures
 
     def skipped(self) -> set[T]:
-        """Returns the items that are currently skipped, and forgets those whose pause ended long ago."""
         now = time.monotonic()
         known = list(self._failures.items())
         for item_id, (_, until) in known:
@@ -45,11 +39,7 @@ class FailureBackoff(Generic[T]):
         return {item_id for item_id, (_, until) in known if until > now}
 
     def failed(self, item_id: T, error: BaseException, **names: Any) -> None:
-        """Records and logs a failure, so that the item is skipped for a while. The first retry may come at once.
-
-        Raises `error` if this row is not its cause: the database is unreachable, or everything fails. `names` are added
-        to the log line.
-        """
+        """Skips the item for a while, and logs the failure with `names`. Raises `error` if the row is not its cause."""
         if not may_be_caused_by_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(item_id, (0, 0.0))[0] + 1
@@ -69,12 +59,10 @@ def short_lock_timeout() -> AbstractContextManager[None]:
 
 
 def is_lock_error(error: BaseException) -> bool:
-    """Whether the error was caused by a lock that another transaction holds."""
     return isinstance(error, Error) and error_code(error) in ROLLED_BACK_CODES
 
 
 def may_be_caused_by_a_row(error: BaseException) -> bool:
-    """Whether the error can be specific to one row, so that other rows may succeed."""
     if isinstance(error, Error):
         return is_lock_error(error) or isinstance(error, IntegrityError | DataError)
     return isinstance(error, Exception) and not isinstance(error, CommitOutcomeUnknown)

@@ -27,10 +27,7 @@ class _Schema(Enum):
 
 
 class FirstStart:
-    """Tracks the first migration. Commands call `watch` at startup, and periodic loops ask `holds_work` before a run.
-
-    It has no lock, because a race between threads only repeats a check.
-    """
+    """Tracks the first migration. It has no lock, because a race between threads only repeats a check."""
 
     def __init__(self) -> None:
         self._schema = _Schema.PRESENT  # assumed, unless `watch` is called
@@ -54,10 +51,7 @@ class FirstStart:
         return self._schema is _Schema.MISSING
 
     def holds_work(self) -> bool:
-        """Whether periodic work must still wait for the first migration.
-
-        Unlike `is_pending`, it returns False after an error, so that the work handles and reports the outage as usual.
-        """
+        """Like `is_pending`, but False after an error, so that periodic work reports the outage as usual."""
         try:
             return self.is_pending()
         except Exception as error:  # The caller's thread must survive any error.

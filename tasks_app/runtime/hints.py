@@ -1,7 +1,4 @@
-"""Notifies other parts of this process of commits. Hints only reduce latency; correctness never depends on them.
-
-Hints wake the claim scheduler and long polls. A lost hint only delays them until their next periodic read.
-"""
+"""Notifies the claim scheduler and long polls of this process's commits. A lost hint only delays them."""
 
 import logging
 from collections.abc import Callable

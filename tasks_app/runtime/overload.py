@@ -1,8 +1,4 @@
-"""Defines `Load`, through which a server's throttle and the lower layers exchange what they know about overload.
-
-The *throttle* slows down the callers that use more than their share of an overloaded server's processor time.
-docs/server/isolation.md says what tenants notice.
-"""
+"""Defines `Load`, through which a server's throttle and the lower layers exchange what they know about overload."""
 
 from collections import deque
 from collections.abc import Hashable

@@ -1,11 +1,7 @@
 """Decides how long requests wait for a running group commit before they start a transaction of their own.
 
-A *group commit* is one transaction that does the work of several requests. New requests normally wait for the running
-transaction, and then share the next one.
-
-If the running transaction is blocked by a lock, they should stop waiting, so that unrelated work proceeds. But if the
-database is merely slow, a second transaction would only compete with the first, and make both batches smaller. To tell
-the two cases apart, the wait is a few times the average duration of recent transactions.
+They should stop waiting if it is blocked by a lock. But if the database is merely slow, a second transaction would only
+compete with the first. To tell the cases apart, the wait is a few times the average duration of recent transactions.
 """
 
 from typing import Final
@@ -29,8 +25,5 @@ class Patience:
         return max(self._seconds_min, min(_TIMES_THE_AVERAGE * self._average, SECONDS_MAX))
 
     def record(self, seconds: float) -> None:
-        """Notes a transaction's duration, capped at the current wait.
-
-        Without the cap, one long lock wait would raise the average, and the next blocked transaction would look slow.
-        """
+        """Notes a duration, capped so that one long lock wait does not make the next blocked transaction look slow."""
         self._average += (min(seconds, self.seconds) - self._average) / _SMOOTHING

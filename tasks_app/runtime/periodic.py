@@ -1,8 +1,6 @@
 """Periodic work: calls a function repeatedly, in a thread and with a database connection of its own.
 
-A failing loop logs once, retries with a growing pause, and logs when it recovers, so an outage is one line in the log.
-
-A batch is one call of the function. A run is the batches that follow each other until no work is left.
+A failing loop logs once, retries with a growing pause, and logs when it recovers.
 """
 
 import itertools
@@ -26,19 +24,15 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 # Under heavy overload, a loop with a backlog pauses after each batch, for the batch's duration times the ratio. The
 # maximum keeps the pause from delaying work that becomes due for other tenants.
 OVERLOAD_PAUSE_RATIO, OVERLOAD_PAUSE_SECONDS_MAX = 5, 0.3
-# `set_idle(True)` expires after this many seconds or this many of the loop's intervals, whichever is longer. Otherwise
-# a caller that hangs would keep the loop idle forever.
+# Idleness expires after the longer of these, so that a caller that hangs cannot keep the loop idle forever.
 IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX = 1.5, 3
 
 
 class Loop:
-    """Calls `work` every `seconds`, and at once when `wake` is set.
+    """Calls `work` every `seconds`, and at once when `wake` is set or `work` has returned True.
 
-    `work` does one small batch, and returns True to be called again at once.
-
-    - With `runs_at_stop`, the loop does one last batch when it stops. That calls `last_work` if given, or else `work`.
-    - With `paces_itself`, `work` pauses between its batches, so a run has no limit on their number.
-    - `load` tells the loop when the server is overloaded, so that it pauses between batches.
+    With `runs_at_stop`, the loop does one last batch when it stops, of `last_work` if given. With `paces_itself`,
+    `work` pauses between its batches, so a run has no limit on their number.
     """
 
     def __init__(
@@ -70,11 +64,7 @@ class Loop:
         self._thread.start()
 
     def set_idle(self, is_idle: bool) -> None:
-        """Tells the loop whether there is nothing for it to do.
-
-        The server's idle poll (`idle_poll.py`) checks for the work of many loops in one query, and calls this after
-        each check. An idle loop skips its runs unless it is woken. When it has work again, it catches up at once.
-        """
+        """Receives the result of the server's idle poll. An idle loop skips its runs unless it is woken."""
         seconds = max(IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX * self.seconds)
         self._idle_until = time.monotonic() + seconds if is_idle else 0.0
         if self._has_skipped and not is_idle:
@@ -95,7 +85,6 @@ class Loop:
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        """Runs in the loop's thread: waits and does a run, again and again, until the loop is stopped."""
         failures = 0
         # Even an idle loop does its first run, which may set something up, and the run after a failure, which logs the
         # recovery.
@@ -106,7 +95,6 @@ class Loop:
                 break
             is_idle = time.monotonic() < self._idle_until
             self._has_skipped = may_skip and is_idle and not is_woken
-            # `holds_work` is true while a database that was empty waits for its first `migrate`.
             if not self._has_skipped and not first_start.holds_work():
                 failures = self._run_batches(failures)
                 may_skip = not failures

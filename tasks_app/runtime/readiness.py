@@ -27,7 +27,6 @@ class DatabaseHeld(OperationalError):
 
 
 def register(name: str, check: Check) -> None:
-    """Adds a check, or replaces the one of that name."""
     _checks[name] = check
 
 
@@ -51,21 +50,16 @@ def _run(check: Check) -> str | None:
 def _database() -> str | None:
     """Checks that the database accepts writes. A replica or a partitioned cluster member still answers SELECT 1.
 
-    The probe retries on a new connection. A connection that was lost since the last probe says nothing about the
-    database, and would make every node unready at once after a failover.
+    It retries on a new connection, because otherwise a failover would make every node unready at once.
     """
     if first_start.is_pending():
         return None  # The first `migrate` has not finished, so there may be no table. `_migrations` reports that.
-    # `probe` runs its statements with the given function, and raises if the database is unreachable or refuses writes.
     backend_of(connections[DATABASE]).upkeep.probe(lambda sql: run_idempotent_transaction(lambda tx: tx.rows(sql)))
     return None
 
 
 def _server() -> str | None:
-    """Checks the database server's version and settings. Once that has passed, it is not repeated.
-
-    It runs here because Orbit may start before its database. The details are not for a public page.
-    """
+    """Checks the database's version and settings, since Orbit may start before it. The details are not public."""
     if not _server_checked.is_set():
         try:
             require_supported_database(connections[DATABASE])

@@ -56,20 +56,14 @@ class _Job:
 
 @dataclass(slots=True)
 class _KeyQueue:
-    """The waiting jobs of one key, and how many run."""
-
     key: Hashable
     waiting: deque[_Job] = field(default_factory=deque)
     running: int = 0
 
     def may_take_one(self, held: int, free: int) -> bool:
-        """Whether the key may take one more thread, or one more place in the pool.
-
-        `held` is how many the key already has, and `free` is how many nobody has.
-        """
         if self.key is None:  # The server's own work has no limit.
             return free > 0
-        return may_take(held, free)  # A key may have at most 75% of what the other keys leave.
+        return may_take(held, free)
 
 
 # A thread's next job; None tells it to exit.
@@ -77,18 +71,11 @@ _Inbox: TypeAlias = "SimpleQueue[tuple[_Job, _KeyQueue] | None]"
 
 
 class BoundedPool:
-    """`threads` daemon threads that do database work; at most `waiting_max` jobs wait for one of them.
+    """A pool of `threads` threads, for which at most `waiting_max` jobs wait.
 
-    A job may be submitted for a key, the application that it is done for. A free thread goes to the waiting key that
-    runs the fewest jobs, and among equals to the one served longest ago. No key gets more than its share
-    (`tasks_app.shares`) of the threads or the queue, so neither hanging jobs nor a flood of one key block the
-    others. A job without a key is the server's own work: it takes turns like a key, but has no such limit.
-
-    `billed_as` names the kind of work that the pool does. If it is given, each job's processor time is recorded in
-    `load` under the job's key. During an overload, the server throttles the keys that use too much.
-
-    `close_old_connections()` runs before every job, to replace a connection that the database dropped while the thread
-    was idle. It also runs after a job that raised.
+    A job's key is the application that it is done for. No key gets more than its share (`tasks_app.shares`) of the
+    threads or the queue, so neither hanging jobs nor a flood of one key block the others. A job without a key is the
+    server's own work. With `billed_as`, each job's processor time is recorded in `load`, for the throttle.
     """
 
     def __init__(
@@ -110,10 +97,7 @@ class BoundedPool:
         self._closed = False
 
     def submit(self, work: Callable[[], T], *, key: Hashable = None) -> Future[T]:
-        """Queues `work` for `key`. Raises PoolSaturated instead of queueing without a bound.
-
-        Cancelling the future removes a waiting job from the queue.
-        """
+        """Queues `work`, or raises PoolSaturated. Cancelling the future removes a waiting job from the queue."""
         job = _Job(work, Future())
         with self._lock:
             queue = self._queues.get(key) or _KeyQueue(key)
@@ -130,10 +114,7 @@ class BoundedPool:
         return job.future
 
     async def run(self, work: Callable[[], T], *, key: Hashable = None) -> T:
-        """Runs `work` in a thread and awaits its result. Raises PoolSaturated, or what `work` raised.
-
-        Cancelling removes a waiting job; a running one is not interrupted, and its result is dropped.
-        """
+        """Awaits `submit`. Cancelling does not interrupt a running job, but drops its result."""
         return await asyncio.wrap_future(self.submit(work, key=key))
 
     def is_idle_for(self, key: Hashable = None) -> bool:
@@ -158,7 +139,6 @@ class BoundedPool:
         return not any(worker.is_alive() for worker in workers)
 
     def _withdraw(self, job: _Job, queue: _KeyQueue) -> None:
-        """Removes a canceled job, unless a thread has already taken it."""
         with self._lock:
             if job in queue.waiting:
                 queue.waiting.remove(job)
@@ -166,7 +146,6 @@ class BoundedPool:
                 self._remove_if_empty(queue)
 
     def _serve(self, inbox: _Inbox) -> None:
-        """Runs in each thread: performs the jobs that arrive in its inbox, until it gets None."""
         while (assignment := inbox.get()) is not None:
             job, queue = assignment
             began = time.thread_time()
@@ -192,7 +171,6 @@ class BoundedPool:
             self._free.pop().put(None)
 
     def _fill_threads(self) -> None:
-        """Assigns waiting jobs to free threads, until none is free or every waiting key has its share."""
         while (queue := self._next_queue()) is not None:
             if not self._free and not self._add_thread():
                 return
@@ -219,18 +197,14 @@ class BoundedPool:
         return True
 
     def _next_queue(self) -> _KeyQueue | None:
-        """Returns the queue that gets the next free thread, or None if no thread or no waiting job is available.
-
-        It is the one with the fewest running jobs. A tie goes to the first in `_queues`, which was served longest ago.
-        """
+        """Returns the waiting queue with the fewest running jobs. A tie goes to the one served longest ago."""
         free = self.threads - self._running
         best: _KeyQueue | None = None
         if not free:
             return None
         for queue in self._queues.values():
             if queue.running >= THROTTLED_THREADS and self._is_throttled(queue.key):
-                # The throttle itself delays only new requests. This key may have queued hundreds before the throttle
-                # began, so those are limited to a few threads here.
+                # The throttle delays only new requests, and this key may have queued hundreds before it began.
                 continue
             runs_fewest = best is None or queue.running < best.running
             if queue.waiting and runs_fewest and queue.may_take_one(queue.running, free):
@@ -240,7 +214,6 @@ class BoundedPool:
         return best
 
     def _is_throttled(self, key: Hashable) -> bool:
-        """Whether this pool serves requests, and the key has sent more than its share during an overload."""
         return self._billed_as is Use.REQUESTS and key in self._load.throttled
 
     def _remove_if_empty(self, queue: _KeyQueue) -> None:
@@ -249,9 +222,8 @@ class BoundedPool:
 
 
 def _perform(job: _Job) -> None:
-    # Any exception is passed to the future, and the thread keeps running.
     try:
-        close_old_connections()
+        close_old_connections()  # The database may have dropped the connection while the thread was idle.
         result = job.work()
     except BaseException as error:
         job.future.set_exception(error)

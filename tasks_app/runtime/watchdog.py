@@ -1,7 +1,6 @@
 """Ends a server process whose background work has died or hangs, so that its supervisor starts a new one.
 
-Such a process would still answer its probes. It exits without draining, because a drain may need the thread that
-failed. Orbit recovers as it does from a crash.
+Such a process would still answer its probes. It exits without draining, because a drain may need the failed thread.
 """
 
 import asyncio
@@ -21,9 +20,8 @@ from tasks_app.shared.exit_timer import ExitTimer
 logger = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 5.0
-# A batch counts as hanging after this many checks (15 minutes). That is far beyond the timeouts of the database and of
-# outbound calls, so an outage restarts nothing. The watchdog counts checks instead of reading a clock, so that the time
-# for which the whole process was suspended does not count.
+# A batch hangs after this many checks (15 minutes), which is far beyond all timeouts, so an outage restarts nothing.
+# Checks are counted instead of time, so that a suspension of the whole process does not count.
 CHECKS_MAX: Final = 180
 LOG_SECONDS: Final = 5.0
 EXIT_STATUS: Final = 1
@@ -31,8 +29,6 @@ EXIT_STATUS: Final = 1
 
 @dataclass(eq=False, slots=True)
 class _Batch:
-    """A batch of work in progress, and the number of checks that have seen it."""
-
     thread: threading.Thread
     checks: int = 0
 

@@ -22,7 +22,6 @@ def document(info: Schema, *, channels: Schema, operations: Schema, credential: 
 
 
 def channel(address: str, description: str, names: Iterable[str], headers: Schema) -> Schema:
-    """Describes one direction of a WebSocket: the `names` of its messages, and the `headers` of its handshake."""
     return {
         "address": address,
         "description": description,
@@ -40,5 +39,4 @@ def on(channel: str, *names: str) -> Schema:
 
 
 def correlation_id(member: str, description: str) -> Schema:
-    """Declares that this member of a message links a request and its reply."""
     return {"description": description, "location": f"$message.payload#/{member}"}

@@ -25,7 +25,6 @@ def bearer_token(scope: Mapping[str, Any]) -> str:
 def host_refusal(scope: Mapping[str, Any]) -> str | None:
     """Why the API would refuse a request with the same headers, or None if it would accept their host."""
     host = ",".join(_header(scope, b"host"))
-    # A proxy may replace `Host`, so the SDK repeats it in a second header. Either may name an allowed host.
     original_host = ",".join(_header(scope, hosts.HEADER.lower().encode()))
     return None if hosts.is_allowed(host) or hosts.is_allowed(original_host) else hosts.refusal(host)
 

@@ -29,7 +29,6 @@ def read_message(node: JsonNode, declaration: type[M]) -> M:
 
 
 def error_of(faults: Sequence[Fault]) -> InvalidArgument | PayloadTooLarge | None:
-    """Returns one error for these faults, if there are any. A value that is too large is reported alone."""
     for fault in faults:
         if fault.is_too_large:
             return PayloadTooLarge(f"{fault.field}: {fault.reason}", details=[fault.detail()])
@@ -37,7 +36,6 @@ def error_of(faults: Sequence[Fault]) -> InvalidArgument | PayloadTooLarge | Non
 
 
 def refusal(faults: Sequence[Detail]) -> InvalidArgument:
-    """Combines several validation errors into one; the message is that of the first."""
     first = faults[0]
     more = f" (and {len(faults) - 1} more)" if len(faults) > 1 else ""
     return InvalidArgument(f"{first['field']}: {first['reason']}{more}", details=faults)

@@ -41,7 +41,6 @@ def text(minimum: int, maximum: int, **more: Any) -> Schema:
 
 
 def request_object(required: Sequence[str] = (), /, **properties: Schema) -> Schema:
-    """An object in a request: other members are refused."""
     schema: Schema = {"type": "object", "properties": properties, "additionalProperties": False}
     return {**schema, "required": list(required)} if required else schema
 
@@ -58,7 +57,6 @@ def open_object(required: Schema, optional: Schema | None = None) -> Schema:
 
 
 def exact_object(required: Schema, optional: Schema | None = None) -> Schema:
-    """A message that has no other members."""
     return {**open_object(required, optional), "additionalProperties": False}
 
 
@@ -71,12 +69,10 @@ def array_of(items: Schema) -> Schema:
 
 
 def page(items: Schema) -> Schema:
-    """One page of a list response, with the cursor of the next page."""
     return response_object(items=array_of(items), next_cursor=nullable(STRING))
 
 
 def one_of(values: Iterable[str], **more: Any) -> Schema:
-    """A string that has one of these values. It uses `enum`, not the keyword `oneOf`."""
     return {"type": "string", "enum": list(values), **more}
 
 

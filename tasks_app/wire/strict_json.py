@@ -1,14 +1,8 @@
 """A strict JSON parser that preserves numbers exactly as they were written.
 
-`parse_document` reads a whole document once and rejects the input listed in docs/reference/http-api.md. The returned
-`JsonNode` has the exact text of each value, so payloads are returned unchanged, and it parses its members lazily.
-`json_fields.py` reads declared messages, and `canonical` produces the input for digests.
-
-Parsing uses the standard library's C scanner, with additional checks. Invalid UTF-8, byte order marks and lone
-surrogates are rejected before scanning, and duplicate keys and `NaN` in the scanner's hooks. Depth is also checked
-first, so that deep nesting cannot exhaust the scanner's recursion.
-
-A *path* locates a value for error messages, as in `items[3].task`. The path "" is the document itself.
+docs/reference/http-api.md lists the input that it rejects. It uses the standard library's C scanner, whose hooks refuse
+duplicate keys and `NaN`. The encoding is checked before scanning, and so is the depth, which could exhaust the
+scanner's recursion.
 """
 
 from __future__ import annotations
@@ -26,9 +20,8 @@ from tasks_app.limits import JSON_DEPTH_MAX
 from tasks_app.shared.declarations import child_path as child_path
 from tasks_app.shared.declarations import quote_key
 
-# A number is stored as its text, prefixed with this marker. No string in a document can begin with it, because lone
-# surrogates are rejected. This distinguishes numbers from strings in parsed values and in the canonical form, without
-# an object per number.
+# A number is stored as its text after this marker, which needs no object per number. No string can begin with the
+# marker, because lone surrogates are rejected.
 _NUMBER_MARK: Final = "\ud800"
 
 _BRACKET_STEPS = bytes.maketrans(b"[{]}", bytes([1, 1, 255, 255]))  # 255 is -1 in a signed byte
@@ -51,7 +44,6 @@ class _Fault(ValueError):
 
 
 def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Builds an object from its members, and refuses a duplicate key."""
     members = dict(pairs)
     if len(members) != len(pairs):
         seen: set[str] = set()
@@ -74,8 +66,7 @@ _scan: _Scanner = json.JSONDecoder(
     parse_float=_NUMBER_MARK.__add__,
     parse_constant=_refuse_constant,
 ).scan_once  # type: ignore[attr-defined]
-# Finds the end of a value that `_scan` has already read. The value is discarded, so numbers need not be converted: the
-# scanner passes their text to `len`, only because that is cheap.
+# Finds the end of a value that `_scan` has already read. The value is discarded, so numbers go to the cheap `len`.
 _lenient_decoder: Final = json.JSONDecoder(parse_int=len, parse_float=len)
 _skip: _Scanner = _lenient_decoder.scan_once  # type: ignore[attr-defined]
 _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstring  # type: ignore[attr-defined]
@@ -108,23 +99,19 @@ class JsonNode:
 
     @property
     def size(self) -> int:
-        """How many members or elements an object or array has."""
         return len(self._value)
 
     @property
     def text(self) -> str:
-        """The value of a string node, escapes resolved."""
         self._require("string")
         return str(self._value)
 
     @property
     def boolean(self) -> bool:
-        """The value of a boolean node."""
         self._require("boolean")
         return self._value is True
 
     def members(self) -> dict[str, JsonNode]:
-        """The members of an object node, in the order sent."""
         self._require("object")
         if self._members is None:
             try:
@@ -209,11 +196,7 @@ def _emptied_below(text: str, depth_max: int) -> str:
 
 
 def canonical(node: JsonNode) -> bytes:
-    """Returns a canonical form for digests, which is equal exactly for equivalent values.
-
-    Members are sorted, whitespace is removed and escapes are resolved. Numbers keep their original text, prefixed with
-    a marker that no string can begin with, so `1` differs from both `"1"` and `1.0`.
-    """
+    """Returns a form for digests that is equal exactly for equivalent values. `1` differs from `"1"` and `1.0`."""
     return canonical_of_plain(node.plain)
 
 
@@ -228,7 +211,6 @@ def storable(text: str) -> str:
 
 
 def _decode(body: bytes | str, depth_max: int) -> tuple[str, bytes]:
-    """Returns the body both as text and as UTF-8. Raises InvalidArgument."""
     try:
         text = body if isinstance(body, str) else body.decode("utf-8")
         encoded = text.encode("utf-8") if isinstance(body, str) else body
@@ -264,10 +246,9 @@ def _syntax_error(fault: json.JSONDecodeError) -> InvalidArgument:
 
 
 def _is_too_deep(encoded: bytes, depth_max: int) -> bool:
-    """Checks the nesting depth before scanning, by counting brackets outside strings.
+    """Checks the nesting depth by counting brackets outside strings.
 
-    This count and the scanner agree on where strings begin and end, up to the first syntax error. Later brackets may be
-    miscounted. But the document is then refused anyway, so only the message of the 400 response can differ.
+    Brackets after a syntax error may be miscounted, but the document is then refused anyway.
     """
     if encoded.count(b"[") + encoded.count(b"{") <= depth_max:
         return False
@@ -279,11 +260,9 @@ def _is_too_deep(encoded: bytes, depth_max: int) -> bool:
 
 
 def _read(text: str, start: int) -> JsonNode:
-    """Parses the document's root value, which begins at `start`.
+    """Parses the root value. An object's member nodes are built in the same pass, because callers will ask for them.
 
-    The caller of a request's object will ask for its members. So an object is read member by member, which builds the
-    members' nodes in the same pass. An object with more members than any of Orbit's messages is user data. It is
-    scanned as one value, like a root of any other kind.
+    An object with more members than any of Orbit's messages is user data, and is scanned as one value.
     """
     try:
         members = _parse_root_members(text, start) if text[start] == "{" else None
@@ -294,7 +273,6 @@ def _read(text: str, start: int) -> JsonNode:
         raise _syntax_error(fault) from None
     except _Fault as fault:
         raise InvalidArgument.field(_faulty_path(text, start), str(fault)) from None
-    # The root is an object whose members were read one by one. Its closing brace follows the last member.
     last_end = next(reversed(members.values()))._end if members else start + 1
     value = {key: child._value for key, child in members.items()}
     node = JsonNode(text, start, _after_white_space(text, last_end) + 1, value, "")
@@ -303,7 +281,6 @@ def _read(text: str, start: int) -> JsonNode:
 
 
 def _parse_root_members(text: str, start: int) -> dict[str, JsonNode] | None:
-    """Returns the root object's members, or None if it has too many to build their nodes eagerly."""
     pairs: list[tuple[str, JsonNode]] = []
     for pair in _members(text, start, path="", values=None):
         pairs.append(pair)
@@ -313,7 +290,6 @@ def _parse_root_members(text: str, start: int) -> dict[str, JsonNode] | None:
 
 
 def _value_at(text: str, at: int) -> tuple[Any, int]:
-    """Parses the value that begins at the offset `at`. Returns it, and the offset after it."""
     try:
         return _scan(text, at)
     except StopIteration as stop:  # The scanner raises this, with the offset, where no value begins.
@@ -321,10 +297,7 @@ def _value_at(text: str, at: int) -> tuple[Any, int]:
 
 
 def _members(text: str, start: int, path: str, values: dict[str, Any] | None) -> Iterator[tuple[str, JsonNode]]:
-    """Yields (key, node) for each member of the object that begins at `start`.
-
-    `values` is the object's parsed value, if it has been scanned before. With None, each member is parsed here.
-    """
+    """Yields the members of the object at `start`. `values` is its parsed value, if it has been scanned before."""
     at = _after_white_space(text, start + 1)
     if text[at : at + 1] == "}":
         return
@@ -360,7 +333,6 @@ def _key_and_colon(text: str, at: int) -> tuple[str, int]:
 
 
 def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonNode]:
-    """Returns a node for each element of the array that begins at `start`, and whose parsed value is `values`."""
     nodes: list[JsonNode] = []
     at = start
     for index, value in enumerate(values):
@@ -372,7 +344,6 @@ def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonN
 
 
 def _after_white_space(text: str, at: int) -> int:
-    """Where the next character is that is not white space; `len(text)` at the end."""
     if text[at : at + 1] > " ":  # All white space sorts at or below the space, so compact JSON needs no search.
         return at
     found = _NOT_WHITE_SPACE.search(text, at)
@@ -409,11 +380,7 @@ def _path_at(text: str, offset: int, depth_max: int) -> str:
 
 
 def _faulty_path(text: str, start: int) -> str:
-    """Returns the path of the innermost value that the scanner refuses, up to a few levels down.
-
-    The hooks that raise `_Fault` do not know where they are. So this scans each child of the root until one fails, and
-    then does the same inside that child.
-    """
+    """Returns the path of the innermost value that the scanner refuses, since its hooks do not know where they are."""
     path = ""
     for _ in range(_PATH_LEVELS_MAX):
         inner = _first_faulty_child(text, start, path)

@@ -17,7 +17,6 @@ def require_supported_database(connection: BaseDatabaseWrapper, *, before_migrat
     `before_migration` leaves out the faults that `migrate` fixes.
     """
     try:
-        # Each engine's `upkeep` has its own checks.
         faults = backend_of(connection).upkeep.faults(before_migration=before_migration)
     except NotSupportedError as error:  # Django checks the version as it connects, and may need a newer one than Orbit.
         connection.close()
@@ -27,7 +26,6 @@ def require_supported_database(connection: BaseDatabaseWrapper, *, before_migrat
 
 
 def server_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Returns one message for each version, setting or table type that would break a guarantee."""
     return backend_of(connection).upkeep.faults(before_migration=False)
 
 
@@ -40,7 +38,6 @@ def first_row(connection: BaseDatabaseWrapper, sql: str) -> tuple[Any, ...]:
 
 
 def parse_version(text: str) -> tuple[int, ...]:
-    """Returns the first three numbers of a server's version string."""
     # "5.5.5-10.11.19-MariaDB": old MariaDB servers put a replication prefix ahead of their version.
     return tuple(int(number) for number in re.findall(r"\d+", text.removeprefix("5.5.5-"))[:3])
 

@@ -1,10 +1,6 @@
 """The interface that each database engine's package implements (docs/internals/decisions/engines.md).
 
 Every method except `Upkeep.warnings` is abstract, so that an engine cannot silently inherit the behavior of another.
-
-Each engine's `DatabaseWrapper`, which is Django's connection object, implements `Backend`. Through it, a caller reaches
-the engine's `Upkeep` for checks and maintenance, and its `Channel` for notifications between Orbit's servers. `Errors`
-classifies the driver's exceptions for `run_transaction`.
 """
 
 from abc import ABC, abstractmethod
@@ -50,8 +46,7 @@ class Backend(ABC):
     def transaction_end_sql(self) -> str | None:
         """Returns a statement with which another connection waits for the current transaction to end.
 
-        If the response to COMMIT is lost, `run_transaction` runs the statement before it checks whether the commit took
-        effect. Returns None if the engine's locking reads wait for uncommitted inserts anyway.
+        It is run if the response to COMMIT is lost. None means that locking reads wait for uncommitted inserts anyway.
         """
 
     @abstractmethod
@@ -101,18 +96,11 @@ class Upkeep(ABC):
 
     @abstractmethod
     def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-        """Updates the planner's statistics of these tables.
-
-        `rows_when_analyzed` is the engine's memory between calls: the size of each (server, table) when it was last
-        analyzed. The caller only keeps it and passes it again.
-        """
+        """Updates the planner's statistics. The caller keeps `rows_when_analyzed` between calls, for the engine."""
 
     @abstractmethod
     def old_snapshots(self, before_us: int) -> dict[str, int]:
-        """Finds what has kept the server from removing dead rows since `before_us` or earlier.
-
-        Returns a description of each cause, such as a long transaction, with the time at which it began.
-        """
+        """Describes what has kept dead rows from being removed since `before_us` or earlier, with its start time."""
 
     @abstractmethod
     def size(self) -> Size:
@@ -124,25 +112,18 @@ class Channel(ABC):
 
     @abstractmethod
     def notify(self, payload: str) -> None:
-        """Sends a notification to all listeners.
-
-        It does nothing unless this thread has an open connection outside a transaction.
-        """
+        """Notifies all listeners. Does nothing unless this thread has an open connection outside a transaction."""
 
     @abstractmethod
     def listening(self, incarnation: str) -> AbstractContextManager[Subscription | None]:
-        """Makes a connection the listener of the server with this incarnation, and closes it afterwards.
-
-        Yields the subscription, or None behind a connection pooler, through which listening does not work.
-        """
+        """Makes a connection this server's listener, and closes it afterwards. Yields None behind a pooler."""
 
     @abstractmethod
     def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
-        """Sends `payload` to this connection's own listener, and returns the number of all listeners.
+        """Sends `payload` as an echo, and returns the number of all listeners.
 
-        If one of Orbit's live servers has no listener, this sends nothing and returns 0. So the arrival of `payload`,
-        the *echo*, shows that notifications work and that every server listens. A server is live unless it has stopped,
-        or has had no heartbeat for `silence_seconds`.
+        If a live server has no listener, this sends nothing and returns 0, so an echo shows that every server listens.
+        A server is live unless it has stopped, or has had no heartbeat for `silence_seconds`.
         """
 
 
@@ -177,5 +158,4 @@ class Errors(ABC):
 
 
 def backend_of(connection: BaseDatabaseWrapper) -> Backend:
-    """Returns the connection with the type `Backend`, which each of Orbit's `DatabaseWrapper` classes implements."""
     return cast("Backend", connection)

@@ -1,11 +1,8 @@
 """Finds where a read of a time-ordered index range can start, so that it skips dead rows on PostgreSQL.
 
-While an old snapshot keeps vacuum from removing dead rows, they pile up at the start of such a range, and every read
-steps over them. So a reader asks `start_time` for the range's bookmark, which is the time of its first live row, and
-starts there.
-
-`shared/bookmarks.py` stores the bookmarks, and hands them out only while a snapshot is old. A background thread keeps
-calling `bookmarks.refresh`, which runs `_find` for each bookmark in use.
+While an old snapshot keeps vacuum from removing dead rows, they pile up at the start of such a range. Its bookmark is
+the time of its first live row. `shared/bookmarks.py` hands bookmarks out only while a snapshot is old, and a background
+thread refreshes them with `_find`.
 """
 
 import time
@@ -25,7 +22,6 @@ _LATEST_COMMIT_US: Final = int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND
 
 FirstTime = Callable[[Tx, int], int | None]  # returns the time of the first live row from a given time on
 
-# `Bookmarks` uses this function to ask the database whether it has an old snapshot.
 bookmarks: Final = Bookmarks(lambda sql: Tx().rows(sql))
 
 
@@ -39,8 +35,7 @@ class _Place(NamedTuple):
 def start_time(name: Hashable, first_time: FirstTime) -> int | None:
     """Returns the time at which to start reading the range `name`, or None to read all of it.
 
-    Use it only for a range in which no transaction writes a time before its own start. Such a row could land before
-    the bookmark, where reads would miss it.
+    Use it only for a range in which no transaction writes a time before its own start, because reads would miss that.
     """
     # This sends no query. It returns the stored bookmark, and keeps `_find` for later refreshes.
     place = bookmarks.place(name, partial(_find, first_time))
@@ -50,10 +45,8 @@ def start_time(name: Hashable, first_time: FirstTime) -> int | None:
 def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
     """Computes a new bookmark: the time of the first live row, but at least `_USUAL_COMMIT_US` ago.
 
-    That margin lets reads find the rows of the transactions that are about to commit. A slower transaction can commit a
-    row before the bookmark. To find such a row, the search starts `_LATEST_COMMIT_US` before the previous bookmark.
-
-    Now and then the search covers the whole range, to find edited rows and rows written after a clock was set back.
+    That margin lets reads find rows that are about to commit. For slower commits, the search starts `_LATEST_COMMIT_US`
+    before the previous bookmark. Now and then it covers the whole range, for edited rows and clocks that were set back.
     """
     began_at = time.monotonic()
     with reading() as tx:

@@ -1,7 +1,6 @@
 """A migration operation that changes column comments without copying a table or blocking writes.
 
-Use it instead of the `AlterField` that `makemigrations` writes for a new `db_comment`. On MySQL and MariaDB, that
-operation restates the whole column, which can copy the table. On SQLite, it can rebuild the table.
+Use it instead of the `AlterField` that `makemigrations` writes, which can copy the table on MySQL, MariaDB and SQLite.
 """
 
 import logging
@@ -23,9 +22,8 @@ logger = logging.getLogger(__name__)
 class AlterColumnComments(Operation):
     """Sets the `db_comment` of fields. `comments` maps lowercase model names to field names and their comments.
 
-    Only PostgreSQL can change a comment by itself, so only its tables get the new text. MySQL and MariaDB keep the
-    comment that a column was created with, and SQLite stores none. Nothing depends on a comment, so a table that
-    VACUUM or an index build has locked keeps its comments too, instead of holding up the upgrade.
+    Only PostgreSQL can change a comment by itself, so only its tables get the new text. Nothing depends on a comment,
+    so a locked table keeps its comments instead of holding up the upgrade.
     """
 
     def __init__(self, comments: Mapping[str, Mapping[str, str]]) -> None:
@@ -53,7 +51,6 @@ class AlterColumnComments(Operation):
                 with transaction.atomic(schema_editor.connection.alias):
                     _set_comments(schema_editor, options.db_table, fields)
             except OperationalError as error:
-                # These codes mean a conflict with another transaction, such as a lock timeout.
                 if error_code(error) not in ROLLED_BACK_CODES:
                     raise
                 logger.warning("%s is busy, so its columns keep their earlier comments", options.db_table)
@@ -61,7 +58,6 @@ class AlterColumnComments(Operation):
     def database_backwards(
         self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
     ) -> None:
-        """Restores the earlier comments, which `to_state` has."""
         self.database_forwards(app_label, schema_editor, from_state, to_state)
 
     def describe(self) -> str:

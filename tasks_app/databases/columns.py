@@ -1,8 +1,4 @@
-"""The columns that submissions and starts write with raw SQL, in order.
-
-Each tuple is the column list of an INSERT, so the code that builds its rows must give the values in the same order.
-`RECORD_COLUMNS` is for idempotency records.
-"""
+"""The columns that submissions and starts insert with raw SQL. Code that builds rows must keep the same order."""
 
 from typing import NamedTuple
 

@@ -18,8 +18,6 @@ class FaultInjected(Exception):
 
 
 class _Armed:
-    """The `point` function while ORBIT_TEST_FAULT_POINT is set. It counts down the calls with the chosen name."""
-
     def __init__(self, text: str) -> None:
         self._name, self._mode, count = text.split(":")
         self._left = int(count)

@@ -1,7 +1,6 @@
 """The places where the SQL of the database engines differs, and builders for statements that they share.
 
-Most members return a fragment of SQL for the caller to put into its statement. `key` is the name of a key column, or a
-list of such names.
+Most members return a fragment of SQL. `key` is the name of a key column, or a list of such names.
 """
 
 from abc import ABC, abstractmethod
@@ -98,49 +97,36 @@ class Dialect(ABC):
 
     @abstractmethod
     def oldest_first(self, key: str) -> str:
-        """The ORDER BY that returns rows with equal indexed values oldest first, or "" if they come so anyway.
-
-        `key` is the primary key, whose values rise with time.
-        """
+        """The ORDER BY on the time-ordered primary `key` for rows with equal indexed values, or "" if needless."""
 
     @abstractmethod
     def newest_nulls_first(self, column: str, key: str) -> str:
         """The end of a WHERE clause, and an ORDER BY, that read the rows where `column IS NULL` newest first.
 
-        The rows come from an index without a sort. The column must have no negative values, because MySQL's version
-        also matches those.
+        It needs no sort. The column must have no negative values, because MySQL's version also matches those.
         """
 
     @abstractmethod
     def key_locks(self, keys: Collection[str]) -> list[Query]:
         """Returns the queries that lock these values of a unique column, whether or not a row has them yet.
 
-        On PostgreSQL, a locking read does not wait for a row that another transaction has inserted but not committed.
-        If the inserter and the reader both run these queries first, the reader does wait.
+        On PostgreSQL, a locking read waits for an uncommitted insert only if both sides have run these queries first.
         """
 
     @abstractmethod
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
         """Returns the queries to run in place of a locking read that has subqueries. Use the rows of the last one.
 
-        If the read waits for its lock, its subqueries must see what was committed during the wait. On PostgreSQL, that
-        takes a second run of the read.
+        If the read waits for its lock, its subqueries must see what was committed during the wait.
         """
 
     @abstractmethod
     def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
-        """Splits the values of `column IN (…)` into lists, for a column that is not the first of its index.
-
-        The caller reads each list separately. With one list, PostgreSQL may scan the whole range and filter it, instead
-        of seeking to each value.
-        """
+        """Splits the values of `column IN (…)`, for a later column of an index, into lists that are read by seeks."""
 
     @abstractmethod
     def filter_only(self, column: str) -> str:
-        """Returns the column as an expression for a WHERE clause, in a form that leads the planner to no index.
-
-        Use it if a test of the bare column could make the planner ignore the index in `force_index`.
-        """
+        """Returns the column in a form whose test cannot draw the planner away from the index in `force_index`."""
 
     @abstractmethod
     def row_list(self, rows: str) -> str:
@@ -178,8 +164,7 @@ class Dialect(ABC):
     def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
         """Locks and selects the first `count` of these rows that match and that no other transaction has locked.
 
-        This version tries only the first `count` ids. Engines with concurrent writers override it, and go on to later
-        ids in place of the rows that they skip.
+        This version tries only the first `count` ids. Engines with concurrent writers go on to later ones.
         """
         first = sorted(row_ids[:count])
         rows = f"{table}{self.force_primary_key()} WHERE {key} IN ({placeholders(first)}) AND {where}"
@@ -219,7 +204,6 @@ class Dialect(ABC):
 def insert_statement(
     table: str, columns: Sequence[str], rows: Rows, *, verb: str = "INSERT INTO"
 ) -> tuple[str, list[Any]]:
-    """Builds one INSERT for all `rows`, and its parameters."""
     row_placeholders = f"({placeholders(columns)})"
     sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([row_placeholders] * len(rows))}"
     return sql, [value for row in rows for value in row]
@@ -230,11 +214,7 @@ def placeholders(values: Sized) -> str:
 
 
 def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:
-    """Builds the SET list of `Dialect.on_conflict`.
-
-    `old` and `new` say how the engine refers to a column's stored and inserted value. In each, `{}` stands for the
-    column's name.
-    """
+    """Builds the SET list of `Dialect.on_conflict`. In `old` and `new`, `{}` stands for the column's name."""
     return ", ".join(
         f"{name} = {value.format(old=old.format(name), new=new.format(name))}" for name, value in changes.items()
     )
@@ -254,7 +234,6 @@ def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]], *, otherwise: str 
 
 
 def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tuple[str, list[Any]]:
-    """Builds an expression for each row's value. It uses CASE only if the values differ."""
     if values.count(values[0]) == len(values):
         return "%s", [values[0]]
     return case_by_id(key, list(zip(row_ids, values, strict=True)))

@@ -20,8 +20,7 @@ def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
     hinted = rows.all()
     query: Any = hinted.query
     alias = query.get_initial_alias()
-    # `alias_map` is Django's private record of the FROM clause. The replacement renders the hint after the table's
-    # name.
+    # `alias_map` is Django's private record of the FROM clause.
     query.alias_map[alias] = _HintedTable(query.alias_map[alias].table_name, alias, index)
     return hinted
 
@@ -34,9 +33,8 @@ def with_ids(model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
 class Opaque(Func):
     """Hides a value or a column from PostgreSQL's planner. It changes nothing on the other engines.
 
-    The planner expects one row for a tenant that its statistics lack. It may then read all of the tenant's rows,
-    through any index that begins with the tenant. For an opaque value, it expects an average tenant instead. For an
-    opaque column, it uses no index.
+    The planner expects one row for a tenant that its statistics lack, and may then choose a bad index. For an opaque
+    value, it expects an average tenant instead. For an opaque column, it uses no index.
     """
 
     template = "%(expressions)s"
@@ -50,8 +48,6 @@ class Opaque(Func):
 
 
 class _HintedTable(BaseTable):
-    """A table in a FROM clause, followed by the engine's index hint."""
-
     def __init__(self, table_name: str, alias: str, index: str) -> None:
         super().__init__(table_name, alias)
         self.index = index

@@ -17,11 +17,7 @@ PAUSE_SECONDS = 2.0
 
 
 def watch_login(report: Callable[[str], None]) -> None:
-    """Starts a thread that calls `report` with the database's message when logins have been refused for a while.
-
-    The thread is idle until the signal `login_refused` says that another thread's login was refused. It ends after one
-    report.
-    """
+    """Starts a thread that calls `report` once, with the database's message, if logins are refused for a while."""
     refused = threading.Event()
     login_refused.connect(lambda **_: refused.set(), weak=False)
 
@@ -36,10 +32,7 @@ def watch_login(report: Callable[[str], None]) -> None:
 
 
 def lasting_refusal() -> str | None:
-    """Tries to log in for `REFUSED_LOGIN_SECONDS_MAX`, and returns the database's message if every try is refused.
-
-    Returns None as soon as a login succeeds or fails for another reason.
-    """
+    """Returns the database's message if every login for `REFUSED_LOGIN_SECONDS_MAX` is refused."""
     ends_at = time.monotonic() + REFUSED_LOGIN_SECONDS_MAX
     while (reason := _refusal()) and time.monotonic() < ends_at:
         time.sleep(PAUSE_SECONDS)
@@ -47,7 +40,6 @@ def lasting_refusal() -> str | None:
 
 
 def _refusal() -> str | None:
-    """Tries one login outside the pool. Returns the database's message if it is refused, and otherwise None."""
     unpooled = {**connections[DEFAULT_DB_ALIAS].settings_dict, POOL_SETTING: None}
     try:
         with closing(ConnectionHandler({DEFAULT_DB_ALIAS: unpooled})[DEFAULT_DB_ALIAS]) as connection:

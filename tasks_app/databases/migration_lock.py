@@ -17,10 +17,9 @@ class MigrationLockTimeout(Exception):
 
 
 def lock_tries(waiting: Callable[[], None]) -> Iterator[None]:
-    """Yields once for each try to get the lock. The caller leaves the loop when it has the lock.
+    """Yields once for each try to get the lock, and raises MigrationLockTimeout when the time is up.
 
-    Calls `waiting` after the first failed try, and raises MigrationLockTimeout when the time is up. It does not
-    sleep, so each of the caller's tries must wait for a moment.
+    Calls `waiting` after the first failed try. It does not sleep, so each try must wait for a moment.
     """
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     yield

@@ -13,7 +13,6 @@ from django.db.migrations.state import ProjectState
 
 
 def record_atomically(plan: Sequence[tuple[Migration, bool]]) -> None:
-    """Makes each forward migration in `plan` run its deferred statements as its last operation."""
     for migration, is_backwards in plan:
         if not is_backwards:
             migration.operations = [*migration.operations, _RunDeferredSql()]  # type: ignore[misc]

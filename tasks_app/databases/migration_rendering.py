@@ -1,11 +1,7 @@
 """Keeps `migrate` from rebuilding model classes that an operation does not use.
 
-After each operation, Django renders the changed model and the models related to it. Nearly all of Orbit's models are
-related, so that takes far longer than creating the tables. An operation on a single table needs only its own model and
-the keys that it refers to. Any other operation gets a complete, current set of models.
-
-To *render* a model is to build its class from the migration state. `state.apps` has those classes, and is a cached
-property.
+After each operation, Django rebuilds (*renders*) the changed model and those related to it. Nearly all of Orbit's
+models are related, so that takes far longer than creating the tables.
 """
 
 import copy
@@ -41,7 +37,6 @@ def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
 
 
 def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operation]:
-    """Yields a cheaper copy of each single-table operation, and a full rendering before each of the others."""
     for operation in operations:
         # Other models' foreign keys refer to the primary key, so adding one does not concern a single table.
         adds_primary_key = isinstance(operation, migrations.AddField) and operation.field.primary_key
@@ -61,11 +56,9 @@ def _model_attribute(operation: Operation) -> str:
 
 
 def _change_one_model(operation: Operation, app_label: str, state: ProjectState) -> None:
-    """Replaces `operation.state_forwards`: applies the operation to the state, and renders only its model again."""
     model_name = getattr(operation, _model_attribute(operation))
     apps = state.apps
-    # Django renders the related models again only if `state.apps` is cached. To prevent that rendering, the cache is
-    # removed while the operation runs.
+    # Django renders the related models again only if `state.apps` is cached, so the cache is removed meanwhile.
     del state.apps
     operation.state_forwards(app_label, state)
     state.apps = apps

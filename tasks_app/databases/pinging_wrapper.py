@@ -1,4 +1,7 @@
-"""Replaces a lost connection to a database server, and pings an idle one before its next use."""
+"""Replaces a lost connection to a database server, and pings an idle one before its next use.
+
+Pinging before every use would cost a round trip, and never pinging would fail the first caller after an idle timeout.
+"""
 
 import time
 
@@ -22,7 +25,6 @@ class PingingWrapper(PooledWrapper):
         now = time.monotonic()
         if self.connection is not None and not self.in_atomic_block:
             needs_ping = now - self._used_at > IDLE_SECONDS_BEFORE_PING
-            # The engine's backend sets `is_lost` after a fatal error. Django's `is_usable` sends the ping.
             if self.is_lost or (needs_ping and not self.is_usable()):
                 self.close()
         self._used_at = now

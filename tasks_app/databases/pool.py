@@ -1,16 +1,12 @@
 """A bounded pool of database connections, shared fairly by the threads of one process.
 
-A thread calls `acquire` to get a *loan*, the right to use one connection, and `release` to end it. `pooled_wrapper.py`
-makes those calls around each transaction, and opens and checks the connections.
-
 Each thread borrows for a *key*, which is usually the application that it is working for. A free connection goes to the
-waiting key with the fewest loans. No key may have more than 75% of the connections that the other keys leave. One
-connection is set aside for lease renewals, so that busy tenants cannot make leases expire. The code calls it the
-*reserve*, which is unrelated to a worker's reserve of tasks.
+waiting key with the fewest loans, up to its share (`tasks_app.shares`). The reserve keeps busy tenants from making
+leases expire.
 
 An idle server should keep only one connection open, so the pool counts *overlaps*: requests that find a connection in
-use. A periodic job calls `shrink`. If there were few overlaps, the pool becomes *shrunken*: it lends one connection at
-a time, and closes the others. It grows again after many overlaps, or when a thread has waited for too long.
+use. After few overlaps, the pool becomes *shrunken*: it lends one connection at a time, so that periodic jobs that
+coincide do not reopen the others. It grows again after many overlaps, or when a thread has waited for too long.
 """
 
 import math
@@ -40,10 +36,7 @@ class PoolTimeout(OperationalError):
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """An open database connection while it is idle in the pool.
-
-    `attributes` has the driver's connection and its state, which the borrower copies to its Django `DatabaseWrapper`.
-    """
+    """An idle connection. The borrower copies `attributes`, the driver's connection and its state, to its wrapper."""
 
     attributes: Mapping[str, object]
     close: Callable[[], None]
@@ -60,8 +53,6 @@ class Loan:
 
 
 class _Borrower(threading.local):
-    """For whom the current thread borrows, whether it may use the reserve, and how long it may wait."""
-
     key: Hashable = None
     may_use_reserve = False
     deadline = math.inf  # in `time.monotonic()` seconds; see `transactions.transaction_deadline`
@@ -83,7 +74,7 @@ class ConnectionPool:
         self._held: Counter[Hashable] = Counter()  # the number of loans by key, without the reserve
         self._reserve: Loan | None = None  # the loan of the reserved connection, while it is lent
         self._is_shrunken = False
-        self._overlaps = 0  # requests since the last `shrink` that found a connection in use
+        self._overlaps = 0  # since the last `shrink`
 
     @property
     def waiting(self) -> int:
@@ -128,13 +119,9 @@ class ConnectionPool:
             self._lend()
 
     def shrink(self) -> None:
-        """Keeps only one connection if threads have seldom needed two at once since the last call.
-
-        Threads then take turns on it, so that periodic jobs that happen to coincide do not reopen the others.
-        """
+        """Keeps only one connection if threads have seldom needed two at once since the last call."""
         with self._lock:
-            # `acquire` checks for a shrunken pool only when its wait begins. A thread that is already waiting would not
-            # notice a shrink, and so would not make the pool grow again. The pool therefore shrinks only if none waits.
+            # A thread that is already waiting would not notice a shrink, and so would not make the pool grow again.
             if not self._waiting:
                 self._is_shrunken = self._overlaps <= OVERLAPS_MAX
             self._overlaps = 0
@@ -148,7 +135,6 @@ class ConnectionPool:
                 self._idle.pop().close()
 
     def _is_in_use(self) -> bool:
-        """Whether any connection is lent, apart from the one that listens for notifications."""
         return bool(self._held.keys() - {LISTENER_KEY}) or self._reserve is not None
 
     def _may_lend(self) -> bool:
@@ -167,8 +153,6 @@ class ConnectionPool:
         while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
             free = self.size - 1 - self._held.total()  # without the reserve
-            # `may_take` applies the 75% rule. Stop if nothing is free, or if even this key, which has the fewest loans,
-            # has its full share.
             if not may_take(self._held[loan.key], free):
                 return
             self._held[loan.key] += 1

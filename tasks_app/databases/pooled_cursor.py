@@ -15,8 +15,6 @@ Row = tuple[Any, ...]
 
 
 class _Result(NamedTuple):
-    """The rows and the cursor's attributes after one statement."""
-
     rows: Iterator[Row] = iter(())
     rowcount: int = -1  # the DB-API's value before any statement
     description: Sequence[Sequence[object]] | None = None
@@ -24,11 +22,9 @@ class _Result(NamedTuple):
 
 
 class PooledCursor:
-    """A DB-API cursor that borrows a connection for each `execute`, and serves the results from memory.
+    """A DB-API cursor that borrows a connection for each `execute`.
 
     `no_rows` is what the driver's `fetchmany()` returns after the last row. Django reads until it gets that value.
-
-    `borrow_cursor` lends a real cursor for one block. `has_result_sets` says whether that cursor supports `nextset()`.
     """
 
     def __init__(

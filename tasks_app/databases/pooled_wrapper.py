@@ -1,12 +1,8 @@
 """Makes a Django database backend borrow a connection for each transaction or standalone statement.
 
-Django gives each thread a `DatabaseWrapper`, which normally keeps its own connection open. With a pool (`pool.py`), the
-wrapper has a connection only during a *use*: a statement, a transaction or a `borrowed()` block. Between uses, its
-`connection` is None. Without a pool, the wrapper keeps its connection as usual.
-
-Uses nest, as when a statement runs in a transaction. The outermost use takes a `Loan` from the pool, and attaches the
-loan's open connection to the wrapper. When that use ends, the connection goes back to the pool, unless it may be
-broken. A thread never holds two connections, so threads cannot deadlock on the pool.
+With a pool, a thread's `DatabaseWrapper` has a connection only during a *use*: a statement, a transaction or a
+`borrowed()` block. Uses nest, and the outermost one takes the loan. A thread therefore never holds two connections, so
+threads cannot deadlock on the pool.
 """
 
 import time
@@ -41,16 +37,12 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._loan: Loan | None = None
         self._uses = 0  # nested uses of the loan
         self._transaction_has_use = False  # whether one of those uses is an open transaction
-        # Whether this thread must open a new connection instead of reusing an idle one. `close` and a failed commit set
-        # it, and `connect` clears it. Unlike `is_lost`, it stays set from one loan to the next.
+        # Whether to open a new connection instead of reusing an idle one. Unlike `is_lost`, it outlasts a loan.
         self._must_reconnect = False
 
     @contextmanager
     def borrowed(self, *, may_use_reserve: bool = False) -> Iterator[None]:
-        """Keeps one open connection for the whole block.
-
-        `may_use_reserve` allows the connection that the pool sets aside for lease renewals.
-        """
+        """Keeps one open connection for the whole block."""
         self._begin_use(may_use_reserve=may_use_reserve)
         try:
             self.ensure_connection()
@@ -66,7 +58,6 @@ class PooledWrapper(BaseDatabaseWrapper):
             self.autocommit = True  # as on every idle connection
 
     def _cursor(self, name: str | None = None) -> CursorWrapper:
-        """Makes the cursor for Django's `cursor()`. With a pool, it borrows a connection for each statement."""
         if self._lender is None:
             return cast(CursorWrapper, super()._cursor(name))  # type: ignore[misc]
         cursor = PooledCursor(
@@ -76,7 +67,6 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     @contextmanager
     def _borrow_cursor(self) -> Iterator[CursorWrapper]:
-        """Yields a real cursor, and keeps the connection until the block ends."""
         self._begin_use()
         try:
             with super()._cursor() as cursor:  # type: ignore[misc]
@@ -92,10 +82,7 @@ class PooledWrapper(BaseDatabaseWrapper):
             yield cursor
 
     def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
-        """Borrows a connection when a transaction begins, and returns it when the transaction ends.
-
-        Django calls this at both ends of a transaction, and when it connects.
-        """
+        """Borrows or returns a connection. Django calls this at both ends of a transaction, and when it connects."""
         self.validate_no_atomic_block()
         # Django's method needs a connection. An open transaction has a use already, which this call takes over.
         if not self._transaction_has_use:
@@ -113,13 +100,11 @@ class PooledWrapper(BaseDatabaseWrapper):
         try:
             super().commit()
         except BaseException:
-            # The caller will close the connection, but the loan ends first, and another thread could borrow it. This
-            # flag keeps it out of the pool.
+            # The loan ends before the caller can close the connection, so this flag keeps it out of the pool.
             self._must_reconnect = True
             raise
 
     def connect(self) -> None:
-        """Connects, and sends `login_refused` if the database refuses the login."""
         try:
             super().connect()
         except Exception as error:  # Django has not translated the driver's error yet.
@@ -129,10 +114,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._must_reconnect = False
 
     def close(self) -> None:
-        """Closes the connection, and makes this thread's next statement open a new one.
-
-        The pool's idle connections may be as broken as this one.
-        """
+        """Also makes this thread's next statement open a new connection, since the idle ones may be broken too."""
         self._must_reconnect = True
         try:
             super().close()
@@ -143,9 +125,7 @@ class PooledWrapper(BaseDatabaseWrapper):
                 self._end_use()
 
     def _begin_use(self, *, may_use_reserve: bool = False) -> None:
-        """Counts a use of the connection. The outermost use waits for a loan from the pool."""
         if self._lender is not None and not self._uses and not self.in_atomic_block:
-            # `borrower` is thread-local, and has the deadline of this thread's transactions. Wait at least a second.
             seconds = max(1.0, min(RESPONSE_TIMEOUT_SECONDS, borrower.deadline - time.monotonic()))
             loan = self._lender.acquire(seconds, may_use_reserve=may_use_reserve)
             try:
@@ -157,7 +137,6 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._uses += 1
 
     def _end_use(self) -> None:
-        """Ends a use of the connection. The outermost use returns the loan to the pool."""
         if self._lender is None or self._loan is None or self._uses > 1:
             self._uses -= 1
             return
@@ -169,7 +148,6 @@ class PooledWrapper(BaseDatabaseWrapper):
             self._loan, self._uses = None, 0
 
     def _attach(self, session: Session | None) -> None:
-        """Resets this wrapper for a new loan, and gives it the loan's open connection, if there is one."""
         self.autocommit = True
         self.closed_in_transaction = self.needs_rollback = self.errors_occurred = self.is_lost = False
         if session is not None:

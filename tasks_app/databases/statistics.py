@@ -6,11 +6,8 @@ from tasks_app.databases.backend import backend_of
 
 
 class StatisticsRefresh:
-    """Refreshes the statistics of Orbit's tables each time `step` is called."""
-
     def __init__(self) -> None:
-        # Each table's row count at its last ANALYZE, by (database server, table). Only MySQL's upkeep fills and reads
-        # it. A database server that takes over after a failover needs its own ANALYZE.
+        # Only MySQL uses this. It is kept by database server, because one that takes over needs its own ANALYZE.
         self._rows_when_analyzed: dict[tuple[str, str], int] = {}
 
     def step(self) -> None:

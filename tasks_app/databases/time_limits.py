@@ -1,10 +1,8 @@
 """Timeouts of the database server and its clients, for locks and for an unresponsive peer.
 
-In this module, the *server* is the database, and its *clients* are Orbit's processes.
-
 A power failure, a paused machine or a firewall that drops packets does not close the connection, so without these
-timeouts locks would be held forever. `docs/internals/decisions/silence.md` explains the values and how they depend on
-each other.
+timeouts locks would be held forever. `docs/internals/decisions/silence.md` explains the values. Here the *server* is
+the database, and its *clients* are Orbit's processes.
 """
 
 import math
@@ -37,10 +35,7 @@ SESSION: Final = (
 
 
 def lock_seconds(left: float, *, default: int) -> int:
-    """Returns the `default` lock timeout, or the seconds `left` until the caller's deadline if those are fewer.
-
-    The result is rounded up to at least one whole second, because the engines give 0 a special meaning.
-    """
+    """Caps the `default` timeout at the seconds `left`. It is at least 1, because 0 is special to the engines."""
     return max(1, min(default, math.ceil(left)))
 
 

@@ -38,8 +38,7 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# For group commits, in which the requests that arrive during one transaction share the next. If the running transaction
-# is slow, the next starts alongside it, but only after waiting at least this long (`runtime/patience.py`).
+# The least time that a group commit waits for the running one before it starts alongside it (`runtime/patience.py`).
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -83,8 +82,7 @@ class Tx:
     def driver_cursor(self) -> Iterator[None]:
         """Runs all statements of the block on one cursor of the driver, which saves opening one for each.
 
-        Outside the block, `_cursor` may be a `PooledCursor`, which borrows a connection for each statement. It is put
-        back at the end, because another thread may have this connection by the time of a later statement.
+        The pooled cursor is put back at the end, because another thread may have this connection later.
         """
         pooled = self._cursor
         try:
@@ -137,7 +135,6 @@ class Tx:
         return self._one(sql, params, lambda: self._cursor.fetchone())
 
     def _one(self, sql: str, params: Sequence[Any], read: Callable[[], T]) -> T:
-        """Executes one statement and returns `read()`. It remembers an error for `raise_if_failed`."""
         try:
             self._cursor.execute(sql, params)
             return read()
@@ -173,7 +170,6 @@ class Tx:
         return list(self._cursor.fetchall()) if self._cursor.description else []
 
     def _send(self, statements: Sequence[Query], read: Callable[[], T]) -> list[T]:
-        """Sends the statements as one packet and calls `read` for the result of each."""
         packet = "; ".join(sql for sql, _ in statements)
         try:
             self._cursor.execute(packet, [value for _, params in statements for value in params])
@@ -186,7 +182,6 @@ class Tx:
         return results
 
     def insert(self, table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        """Inserts all rows with one statement."""
         if rows:
             self.execute(*insert_statement(table, columns, rows))
 
@@ -213,10 +208,7 @@ preconditions: list[Callable[[], None]] = []
 
 @contextmanager
 def transaction_deadline(moment: float) -> Iterator[None]:
-    """Sets a deadline (in `time.monotonic()` seconds) for the waits and retries of this thread's transactions.
-
-    `borrower` is the connection pool's thread-local state, so the deadline also limits waits for a connection.
-    """
+    """Sets a deadline (in `time.monotonic()` seconds) for this thread's lock waits, pool waits and retries."""
     before = borrower.deadline
     borrower.deadline = min(moment, before)
     try:
@@ -235,12 +227,8 @@ def run_transaction(
 ) -> T:
     """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
 
-    If `fn` calls `tx.set_rollback()`, its result is returned after a rollback, and no `after_commit` action runs.
-
-    If the outcome of COMMIT is unknown, `on_unknown` is called, and its result is returned instead. It must find out
-    whether the commit took effect, for example by looking up an idempotency key. It does so in a transaction of its
-    own, with a locking read, which waits for the lost transaction to end.
-
+    If the outcome of COMMIT is unknown, the result of `on_unknown` is returned instead. It must find out whether the
+    commit took effect, in a transaction of its own and with a locking read, which waits for the lost one to end.
     `within_seconds` limits the lock waits and retries of `fn`, but not those of `on_unknown`.
 
     Raises CommitOutcomeUnknown if `on_unknown` is needed but is missing or cannot reach the database. Raises
@@ -251,12 +239,11 @@ def run_transaction(
     ends_at = time.monotonic() + min(seconds_left(), within_seconds)
     for try_number in range(1, TRIES_MAX + 1):
         committing = False  # whether an error can only have come from COMMIT
-        end_sql = None  # SQL with which another connection can wait for this transaction's end, if the engine needs it
+        end_sql = None
         tx: Tx | None = None
         try:
             for require in preconditions:
                 require()
-            # `writing` limits the lock waits to the remaining time.
             with backend.writing(ends_at - time.monotonic()), transaction.atomic(using=DATABASE, durable=True):
                 tx = Tx()
                 with tx.driver_cursor():
@@ -287,8 +274,7 @@ def run_transaction(
             elif is_lost(error):
                 _drop(connection)
                 telemetry.database_retried(code)
-                # A new connection is tried only after the first try. If that fails too, the database is probably down,
-                # and the caller decides how long to wait for it.
+                # If a new connection fails too, the database is probably down, and the caller decides how long to wait.
                 if try_number >= 2:
                     raise
             else:
@@ -320,21 +306,15 @@ def run_verified_transaction(
         results.append(fn(tx))
         return results[-1]
 
-    # `results` has one item per try. The last one belongs to the try whose COMMIT is in doubt.
+    # The last result belongs to the try whose COMMIT is in doubt.
     return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]), within_seconds=within_seconds)
 
 
 def _is_lock_conflict(error: Exception, code: ErrorCode) -> bool:
-    """Whether the transaction lost to another one, as in a deadlock, a lock timeout or a locked SQLite database."""
     return code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES)
 
 
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str | None) -> T:
-    """Finds out with `on_unknown` whether a COMMIT took effect, and returns its answer.
-
-    `end_sql` waits for the lost transaction to end. Raises CommitOutcomeUnknown if there is no `on_unknown`, or if the
-    database fails again.
-    """
     if on_unknown is None:
         raise CommitOutcomeUnknown(str(cause)) from cause
     try:
@@ -347,7 +327,6 @@ def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str 
 
 
 def error_code(error: Exception) -> ErrorCode:
-    """Returns the error code from the server or client library, or 0 if there is none."""
     for engine in ENGINES:
         code = engine.code(error)
         if code:
@@ -398,7 +377,6 @@ def is_database_unavailable(error: BaseException) -> bool:
 
 
 def _drop(connection: Any) -> None:
-    """Closes a lost connection, and ignores a database error in doing so."""
     try:
         connection.close()
     except DatabaseError:

@@ -1,8 +1,4 @@
-"""The model that remembers which alerts were sent.
-
-An alert is sent in two steps. A sender claims it, which sets `claim_id` and `claimed`, and confirms it once it is sent,
-which copies `claimed` to `sent`.
-"""
+"""The model that remembers which alerts were sent (`domain/alerts/channels.py`)."""
 
 from django.db import models
 

@@ -1,7 +1,4 @@
-"""The models of debounce groups (docs/internals/decisions/debounce.md), and of the order of changes of schedules.
-
-A debounce group is the calls with one debounce key, of which only the last runs. The database calls it a burst.
-"""
+"""The models of debounce groups (docs/internals/decisions/debounce.md), and of the order of changes of schedules."""
 
 from django.db import models
 

@@ -48,8 +48,6 @@ def bucket_is_whole(name: str, prefix: str = "") -> CheckConstraint:
     """Requires a rate limit to have either both of its numbers, each in range, or neither.
 
     "Is set" is checked separately from the range: a CHECK passes if it evaluates to NULL, as `NULL >= 1` does.
-
-    `prefix` begins the names of its two columns.
     """
     starts, per_ms = f"{prefix}start_rate_starts", f"{prefix}start_rate_per_ms"
     neither = {f"{starts}__isnull": True, f"{per_ms}__isnull": True}

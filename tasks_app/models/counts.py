@@ -40,14 +40,9 @@ def count_sql(connection: BaseDatabaseWrapper, alias: str, key: str, column: str
 
 
 class CountField(models.BigIntegerField):
-    """A count that includes its parts wherever a query reads it.
-
-    If a queue's row has 10 and its two parts have +3 and -1, then `queue.unfinished` is 12. Never write such a value
-    back, because the parts would then be added twice.
-    """
+    """A count that includes its parts wherever a query reads it. Never write it back, or they would be added twice."""
 
     def get_col(self, alias: str | None, output_field: Any = None) -> Col:
-        """Returns the expression that stands for this field. Django calls this when it builds a query."""
         if alias is None:  # Django is compiling a constraint, which can read only its own row.
             return super().get_col(alias, output_field)  # type: ignore[arg-type]
         return _WholeCount(alias, self, output_field)
@@ -59,8 +54,6 @@ class CountField(models.BigIntegerField):
 
 
 class _WholeCount(Col):
-    """A column reference that compiles to the column plus its parts."""
-
     def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         column, params = super().as_sql(compiler, connection)
         alias, _, name = column.rpartition(".")

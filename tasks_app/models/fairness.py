@@ -2,11 +2,8 @@
 
 A task stores its key as text, so a key needs no row. Both tables are written only while the queue's row is locked.
 
-A key has a `FairnessKey` row while it has its own settings or a hold, or has used part of its start rate. A start rate
-is a token bucket: each start takes a token, and tokens return over time.
-
-A key has `KeyBacklog` rows while it has tasks that a worker could claim. The lane of such a row is 0 for tasks without
-a resource key, and 1 for tasks whose resource key has a free permit.
+A key has a `FairnessKey` row while it has its own settings or a hold, or has used part of its start rate. It has
+`KeyBacklog` rows while it has tasks that a worker could claim.
 """
 
 from django.db import models
@@ -57,9 +54,8 @@ class FairnessKey(StartRated, Holdable, models.Model):
 class KeyBacklog(models.Model):
     """Records that a key has claimable tasks of one lane, handler and tier, and where the key ranks in its queue.
 
-    A free slot goes to the key with the lowest `share`, which is its reserved and running tasks divided by its weight.
-    Keys with equal shares take turns. The table lets a claim find the next keys in one seek. Every column except the
-    turn can be recomputed from the tasks, and `domain/fairness/backlogs.py` keeps the rows up to date.
+    The table lets a claim find the next keys in one seek. Every column except the turn can be recomputed from the
+    tasks, and `domain/fairness/backlogs.py` keeps the rows up to date.
     """
 
     backlog_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key")

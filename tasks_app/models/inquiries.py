@@ -1,9 +1,4 @@
-"""The model of inquiries, in which Orbit asks a worker to find out whether an UNKNOWN task took effect.
-
-An inquiry's kind says what it is about: ATOMIC for an atomic task, whose completion record has the answer, and TASK or
-STEP for a task or step with a reconcile function. RESTORED is for a task that may have run before a restore. The answer
-NOT_DONE means that the attempt had no effect.
-"""
+"""The model of inquiries, in which Orbit asks a worker to find out whether an UNKNOWN task took effect."""
 
 from datetime import datetime, timedelta
 
@@ -58,10 +53,7 @@ class Inquiry(models.Model):
 
     @property
     def conclusive_at(self) -> datetime:
-        """Returns the time from which a worker's check is conclusive.
-
-        If a check began earlier, its answer NOT_DONE is not trusted, because the work may still take effect afterwards.
-        """
+        """A check that began before this time cannot prove NOT_DONE, because the work may still take effect."""
         if self.kind == InquiryKind.ATOMIC:
             return self.opened_at  # The worker that answers prevents the old attempts from committing.
         # Before this time, the attempt may still be running, or an external call that it made may still arrive.

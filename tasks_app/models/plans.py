@@ -1,8 +1,7 @@
-"""Models of schedules, which the code and the API call *plans*, and of their versions and firings.
+"""Models of plans, and of their versions and firings.
 
-A *firing* is one scheduled run. A *source* is a program that declares plans in its code. Its workers regularly send
-these declarations to the server, which is called a *sync*. During a deploy, old and new workers may declare different
-sets of plans, so `PlanSet` records each set, and `PlanSetWorker` records which workers still declare it.
+A *source* is a program that declares plans in its code, which its workers regularly send to the server in a *sync*.
+During a deploy, old and new workers may declare different sets of plans, so each set and its workers are recorded.
 """
 
 from django.db import models

@@ -10,7 +10,7 @@ from tasks_app.states import EventType, TaskState
 
 
 class Operation(models.TextChoices):
-    """The kinds of request that have idempotency keys. Each kind has its own set of keys. A plan is a schedule."""
+    """The kinds of request that have idempotency keys. Each kind has its own set of keys."""
 
     TASK_SUBMIT = "task.submit"
     TASK_REPLAY = "task.replay"

@@ -1,12 +1,4 @@
-"""Models of tasks, and of their attempts, steps, waits and children.
-
-An `InstantField` is a `datetime` in Python, and microseconds since the epoch in the database. A `Reference` is a
-foreign key without a database constraint. AGED and STRICT are the two policies by which a namespace orders its tasks.
-
-A lane says whether a task can be claimed: OPEN (it needs no resource key) and KEYED (its key has a free permit) can be,
-while HELD (its key has none), YIELDED and BACK_OFF (it waits for a retry) cannot. A dead letter is a failed task that
-was neither replayed nor dismissed. A step is open if it has begun and its outcome is not recorded.
-"""
+"""Models of tasks, and of their attempts, steps, waits and children."""
 
 from django.db import models
 from django.db.models import F, Q
@@ -20,9 +12,9 @@ from tasks_app.states import FINAL_STATES, LEASED, AttemptState, Lane, RetryMode
 
 _STORED_RETRY_MODES = {mode.value: mode.label for mode in (RetryMode.NEVER, RetryMode.SAFE)}
 
-_LEASED = Q(state__in=sorted(LEASED))  # RESERVED or RUNNING
+_LEASED = Q(state__in=sorted(LEASED))
 _ENDED = Q(state__in=sorted(FINAL_STATES))
-_CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # The order in which tasks are claimed.
+_CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")
 
 
 class Task(models.Model):
@@ -202,8 +194,6 @@ class Task(models.Model):
                 limits.ATTEMPT_TIMEOUT_MS_MAX,
                 null=True,
             ),
-            # `exactly_when` requires a column to be set if the condition holds, and NULL otherwise. `only_when` also
-            # allows NULL if it holds. So a task has a lease, a session and an attempt exactly while it is leased.
             exactly_when("task_lease_iff_leased", "lease_until", condition=_LEASED),
             exactly_when("task_attempt_id_iff_leased", "attempt_id", condition=_LEASED),
             exactly_when("task_session_iff_leased", "session_id", condition=_LEASED),
@@ -212,7 +202,6 @@ class Task(models.Model):
             exactly_when(
                 "task_visible_at_iff_yielded", "visible_at", condition=Q(state=TaskState.READY, lane=Lane.YIELDED)
             ),
-            # Any task can be in the OPEN lane. BACK_OFF is only for SCHEDULED tasks, and the rest only for READY ones.
             check(
                 "task_lane_fits_state",
                 Q(lane=Lane.OPEN)

@@ -1,9 +1,4 @@
-"""Models of applications, namespaces, queues and credentials.
-
-AGED and STRICT are the two policies by which a namespace orders its tasks. A start rate is a token bucket, and
-`bucket_is_whole` requires both of its numbers or neither. Reading a `CountField` adds its count parts to the column. A
-`Reference` is a foreign key without a database constraint.
-"""
+"""Models of applications, namespaces, queues and credentials."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -167,8 +162,7 @@ class Queue(StartRated, Holdable, models.Model):
     revision = models.BigIntegerField(default=1, db_comment="increases with each change of the settings")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    # From here to `keyless_turn`, "key" means a fairness key. Keys with an equal claim to a slot take turns, and
-    # `key_clock` is the counter that orders those turns (`rules/key_choice.py`).
+    # From here to `keyless_turn`, "key" means a fairness key (`rules/key_choice.py`).
     key_max_running = models.BigIntegerField(
         null=True, db_comment="default max_running of each fairness key; NULL: no limit"
     )

@@ -1,22 +1,15 @@
 """The MySQL and MariaDB backend. It extends Django's with fewer round trips and checks of idle connections.
 
-Django opens a transaction with `SET autocommit=0` and ends it with `COMMIT; SET autocommit=1`: three round trips. This
-backend puts the SET statements before the next statement, as its *preamble*, and sends them together in one *packet*.
-Only COMMIT then needs a round trip of its own.
+Django needs three round trips to open and end a transaction. Here the SET statements are the next statement's preamble,
+so only COMMIT needs one of its own.
 
 It never uses START TRANSACTION in an autocommit session. Galera can roll a transaction back between two statements of
 one packet. The remaining statements would then commit on their own, and COMMIT would succeed
 (docs/internals/decisions/clusters.md). With autocommit off, the remaining statements run in a new transaction instead,
 and the packet ends in an error.
 
-A connection that has been idle is pinged before its next use outside a transaction. Pinging before every use would cost
-a round trip, and never pinging would fail the first caller after `wait_timeout`.
-
-A plain read outside a transaction is retried on a new connection if its connection was lost. The read changed nothing,
-and a thread that was idle during a server restart must not fail its next caller.
-
-A connection is discarded if its server is gone or refuses writes, regardless of which code saw the error. The next use
-after the transaction opens a new connection, which may reach another server.
+A plain read outside a transaction is retried if its connection was lost, so that a server restart does not fail the
+next caller. A connection is discarded if its server is gone or refuses writes, and the next may reach another server.
 """
 
 from __future__ import annotations
@@ -56,7 +49,6 @@ class CursorWrapper(mysql_base.CursorWrapper):
         self._connection = connection
 
     def execute(self, query: Any, args: Any = None) -> Any:
-        """Executes a statement. Retries a plain read outside a transaction if its connection was lost."""
         try:
             return self._execute(query, args)
         except OperationalError:
@@ -68,7 +60,6 @@ class CursorWrapper(mysql_base.CursorWrapper):
         return self._execute(query, args)
 
     def _execute(self, query: Any, args: Any) -> Any:
-        """Sends the pending SET statements and the query in one packet, and skips the results of the former."""
         preamble = self._connection.take_preamble()
         packet = "; ".join([*preamble, query]) if preamble else query
         self._call(self.cursor.execute, *with_plain_values(packet, args))
@@ -82,7 +73,6 @@ class CursorWrapper(mysql_base.CursorWrapper):
         return self._call(self.cursor.executemany, query, args)
 
     def nextset(self) -> Any:
-        """Advances to the result of the packet's next statement; None after the last one."""
         return self._call(self._nextset)
 
     def _nextset(self) -> Any:
@@ -101,7 +91,6 @@ class CursorWrapper(mysql_base.CursorWrapper):
                 raise
 
     def _call(self, call: Callable[..., Any], *args: Any) -> Any:
-        """Calls the driver. Turns constraint violations into IntegrityError, and notes a lost connection."""
         try:
             return call(*args)
         except OperationalError as error:
@@ -117,7 +106,6 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     dialect = MySQLDialect()
     sends_batches = True
     has_result_sets = True  # Each statement of a batch has its own result.
-    # These attributes describe the session, so they move with it when it goes to the pool or comes from there.
     session_attributes = ("_used_at", "_lock_wait")
     SchemaEditorClass = DatabaseSchemaEditor
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
@@ -142,13 +130,11 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         return MySQLUpkeep(self)
 
     def writing(self, seconds: float) -> AbstractContextManager[None]:
-        """Notes the lock timeout for the next transaction. `take_preamble` sends it if the session has another one."""
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         return nullcontext()
 
     @property
     def channel(self) -> None:
-        """None, because MySQL has nothing like PostgreSQL's NOTIFY."""
         return None
 
     def transaction_end_sql(self) -> None:
@@ -170,7 +156,6 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         """Does nothing, because `take_preamble` sends the setting with the next statement."""
 
     def _start_transaction_under_autocommit(self) -> None:
-        """Notes that a transaction has begun, and sends nothing. Django calls this when `atomic` opens one."""
         self._begin_pending = True
 
     def take_preamble(self) -> list[str]:
@@ -198,7 +183,6 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
             super()._rollback()  # type: ignore[misc]
 
     def _never_began(self) -> bool:
-        """Returns whether the ending transaction had no statement, so never reached the server. Clears the flag."""
         pending, self._begin_pending = self._begin_pending, False
         return pending
 

@@ -15,7 +15,6 @@ PACKET_BYTES_ADVISED = 16 * 1024 * 1024
 
 
 def setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Returns a message for each version, setting or character set that would break a guarantee."""
     # MariaDB renamed tx_isolation in 11.1 and keeps both for now; MySQL 8 has only the new name.
     sql = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
     _, isolation = first_row(connection, sql)
@@ -36,7 +35,6 @@ def setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
         faults.append(f"the session's time_zone must be +00:00, but is {time_zone}")
     if "STRICT_TRANS_TABLES" not in sql_mode and "STRICT_ALL_TABLES" not in sql_mode:
         faults.append(f"sql_mode must be strict, but is {sql_mode or 'empty'}")
-    # Only the value 1 makes InnoDB flush its log to disk at every commit.
     if int(flush) != 1 and not settings.ORBIT.accept_relaxed_durability:
         faults.append(
             f"innodb_flush_log_at_trx_commit is {flush}: the server may lose commits that it has confirmed. "
@@ -74,10 +72,7 @@ def _fixed_setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
 
 
 def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Reports a database or columns whose character set is not utf8mb4, and so refuses some text.
-
-    Columns take the database's character set when they are created.
-    """
+    """Reports a database or columns whose character set is not utf8mb4, and so refuses some text."""
     faults: list[str] = []
     quoted = connection.ops.quote_name
     (database, character_set) = first_row(connection, "SELECT DATABASE(), @@character_set_database")

@@ -1,8 +1,8 @@
 """Classifies error numbers by what they mean for the transaction and the connection.
 
-The numbers are those of MariaDB, MySQL and their client libraries. An error that is not listed rolls the transaction
-back and is raised. That is deliberate where a retry would fail again or would overrule an operator: access denied
-(1044, 1045, 1142), disk full (1021, 1114), packet too large (1153, 2020) and KILL QUERY (1317).
+An error that is not listed rolls the transaction back and is raised. That is deliberate where a retry would fail again
+or would overrule an operator: access denied (1044, 1045, 1142), disk full (1021, 1114), packet too large (1153, 2020)
+and KILL QUERY (1317).
 """
 
 import re
@@ -47,9 +47,8 @@ WRITES_REFUSED_CODES: Final = frozenset(
 # The connection is not used again. Before COMMIT, nothing took effect; in response to COMMIT, the outcome is unknown.
 LOST_CODES: Final = _DISCONNECTED_CODES | WRITES_REFUSED_CODES
 
-# Finds a constraint's name in a message. The pattern is anchored, because the servers quote the duplicate value before
-# the name, and that value could imitate one. The messages are English on every server, because each session sets
-# lc_messages.
+# The pattern is anchored, because the servers quote the duplicate value before the constraint's name, and that value
+# could imitate one. Each session sets lc_messages, so the messages are English.
 _VIOLATED_CONSTRAINT = re.compile(
     r"for key '(?:\w+\.)?(\w+)'$"  # 1062, with the table's name on MySQL
     r"|^CONSTRAINT `(\w+)` failed"  # 4025, MariaDB
@@ -65,14 +64,12 @@ class MySQLErrors(Errors):
         return error.args[0] if error.args and isinstance(error.args[0], int) else None
 
     def is_busy(self, error: Exception) -> bool:
-        """Returns False: "busy" means that the whole database is locked, which happens only on SQLite."""
         return False
 
     def is_lost(self, error: Exception) -> bool:
         return self.code(error) in LOST_CODES
 
     def constraint(self, error: Exception) -> str | None:
-        """Returns the name of the violated constraint, which only the error's message contains."""
         if not self.code(error):
             return None
         match = _VIOLATED_CONSTRAINT.search(str(error.args[-1]))

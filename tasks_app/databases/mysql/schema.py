@@ -26,17 +26,12 @@ class DatabaseSchemaEditor(mysql_schema.DatabaseSchemaEditor):
         try:
             super().execute(sql, params)
         except DatabaseError as error:
-            # A repetition is an error such as "column exists", which shows that this change was already made.
             if not is_repetition(str(sql), error):
                 raise
             logger.info("skipped a schema change that was already made", extra={"detail": str(error)})
 
     def create_model(self, model: type[Model]) -> None:
-        """Creates the table, and checks that it has the model's columns.
-
-        `execute` ignores the error that a table exists. Without the check, another program's table of the same name
-        would pass for the work of an interrupted migration.
-        """
+        """Also checks the columns, so that another program's table does not pass for an interrupted migration's."""
         super().create_model(model)
         if self.collect_sql:  # `sqlmigrate` only prints the statements, so no table was created.
             return

@@ -14,11 +14,7 @@ _MYSQL_ANALYZES_WITHOUT_BLOCKING: Final = (8, 0, 24)
 
 
 def refresh(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-    """Updates the planner's statistics of `tables`. `server` is Django's connection.
-
-    `rows_when_analyzed` has each table's size at its last ANALYZE, by (server ID, table). This function updates it, and
-    the caller keeps it between calls. Before MySQL 8.0.24, ANALYZE can block queries, so nothing is done there.
-    """
+    """Implements `Upkeep.refresh_statistics`. Before MySQL 8.0.24, ANALYZE can block queries, so it is not run."""
     with server.cursor() as cursor:
         if server.mysql_is_mariadb:
             for table in tables:
@@ -28,7 +24,6 @@ def refresh(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple
 
 
 def _analyze_doubled(cursor: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-    """Analyzes each table that has twice as many rows as when it was last analyzed on this server."""
     cursor.execute("SELECT @@server_uuid")
     (server_id,) = cursor.fetchone()
     for table in tables:

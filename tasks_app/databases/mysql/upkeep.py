@@ -19,10 +19,6 @@ BUSY_CODES: Final = (1205, 1213)  # the wait timed out; or several waiters were 
 
 class MySQLUpkeep(Upkeep):
     def faults(self, *, before_migration: bool) -> list[str]:
-        """Returns a message for each setting or table that would break a guarantee.
-
-        `before_migration` leaves out the tables, because `migrate` converts them.
-        """
         faults = checks.setting_faults(self.connection)
         if not before_migration and (tables := tables_without_innodb(self.connection)):
             faults.append(
@@ -36,7 +32,6 @@ class MySQLUpkeep(Upkeep):
         return f"{version}, READ COMMITTED, UTC, strict, durable"
 
     def probe(self, run: Callable[[str], Rows]) -> None:
-        """Raises a database error if the server is unreachable or refuses writes. `run` executes one statement."""
         self._close_outdated_session(run)
         try:
             # This UPDATE matches no row, but the server refuses it whenever it would refuse a new task. START
@@ -48,10 +43,7 @@ class MySQLUpkeep(Upkeep):
                 raise
 
     def _close_outdated_session(self, run: Callable[[str], Rows]) -> None:
-        """Closes the connection if the server is set to read-only, so that the probe uses a new one.
-
-        A global `transaction_read_only` affects only new sessions, so an older one would hide it.
-        """
+        """Closes the connection if the server is set to read-only, because that setting affects only new sessions."""
         # MariaDB calls it tx_read_only before 11.1.
         sql = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('transaction_read_only', 'tx_read_only')"
         variables = run(sql)
@@ -60,10 +52,7 @@ class MySQLUpkeep(Upkeep):
 
     @contextmanager
     def migration_lock(self, waiting: Callable[[], None]) -> Iterator[None]:
-        """Lets one process migrate at a time. Calls `waiting` once if another process has the lock.
-
-        It locks a row on a connection of its own, because `GET_LOCK` does not exist on Galera clusters.
-        """
+        """Locks a row on a connection of its own, because `GET_LOCK` does not exist on Galera clusters."""
         with closing(self.connection.copy()) as holder:
             with holder.cursor() as cursor:
                 cursor.execute(f"CREATE TABLE IF NOT EXISTS {TABLE} (id INT PRIMARY KEY) ENGINE=InnoDB")
@@ -72,11 +61,10 @@ class MySQLUpkeep(Upkeep):
                 cursor.execute(f"SET wait_timeout = {HOLD_SECONDS_MAX} /*M! , idle_transaction_timeout = 0 */")
                 # A try fails after a second, so that `waiting` is called soon and its caller can decide not to wait.
                 cursor.execute("SET innodb_lock_wait_timeout = 1")
-                for _ in lock_tries(waiting):  # raises MigrationLockTimeout when the time is up
+                for _ in lock_tries(waiting):
                     cursor.execute("START TRANSACTION")
                     try:
-                        # The lock is on the row with the ID 1. If another process has inserted that row, this INSERT
-                        # waits for it as a lock would. So the row need never be committed.
+                        # This waits for another process's insert as a lock would, so the row need never be committed.
                         cursor.execute(f"INSERT IGNORE INTO {TABLE} (id) VALUES (1)")
                         cursor.execute(f"SELECT id FROM {TABLE} WHERE id = 1 FOR UPDATE")
                         break

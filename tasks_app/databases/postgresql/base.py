@@ -1,16 +1,12 @@
 """The PostgreSQL backend. Unlike Django's, it keeps no state in a shared session, so it works behind PgBouncer.
 
 Behind such a pooler, each transaction may get another session, so it must apply Orbit's settings (`session.py`) itself.
-To save round trips, the driver stays in autocommit mode, and the cursor puts BEGIN and the settings before the
-transaction's first statement. Those added statements are the *preamble*. They are joined to the statement with
-semicolons, and sent with it as one *packet*.
+To save round trips, the driver stays in autocommit mode, and BEGIN and the settings are the first statement's preamble.
+A standalone statement gets a preamble too, which applies because PostgreSQL runs a packet as one transaction. A
+*direct* connection, which has no pooler, keeps the usual settings in its session, so its plain reads need no preamble.
 
-A statement outside a transaction gets a preamble too. The settings apply to it, because PostgreSQL runs a packet as one
-transaction. A *direct* connection, which has no pooler, stores the usual settings in its session instead, so its plain
-reads need no preamble. There are no prepared statements and no server-side cursors.
-
-A connection that has been idle is pinged before its next use outside a transaction. It is discarded if its server is
-gone or refuses writes, and the next one may reach another server.
+There are no prepared statements and no server-side cursors. A connection is discarded if its server is gone or refuses
+writes, and the next one may reach another server.
 """
 
 import secrets
@@ -39,14 +35,12 @@ class DatabaseOperations(operations.DatabaseOperations):
     connection: "DatabaseWrapper"
 
     def last_executed_query(self, cursor: Any, sql: str, params: Any) -> str:
-        """The statement without the settings that were sent along with it."""
         return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))
 
     def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
         """Makes lookups such as `icontains` work for letters outside ASCII.
 
-        Django compares `UPPER(column)` with `UPPER(pattern)`. Orbit's columns have the collation "C", in which UPPER
-        leaves "é" unchanged, so the column is converted with the default collation, as the pattern is.
+        In the columns' collation "C", UPPER leaves "é" unchanged, so it uses the default one, as for the pattern.
         """
         cast = super().lookup_cast(lookup_type, internal_type)
         return cast.replace("UPPER(%s::text)", 'UPPER(%s::text COLLATE "default")')
@@ -56,7 +50,7 @@ class DatabaseOperations(operations.DatabaseOperations):
         return super().bulk_insert_sql(fields, placeholder_rows).replace(' COLLATE "C"[]', "[]")
 
     def compose_sql(self, sql: str, params: Any) -> str:
-        """Writes the parameters into the SQL for Django. That takes the driver's cursor, so it borrows a connection."""
+        """Borrows a connection, because writing the parameters into the SQL takes the driver's cursor."""
         with self.connection.borrowed(), self.connection.connection.cursor() as cursor:
             composed = cursor.mogrify(sql, params)
         return composed.decode() if isinstance(composed, bytes) else str(composed)
@@ -68,11 +62,10 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     dialect = PostgreSQLDialect()
     sends_batches = not drivers.IS_PSYCOPG2  # whether each statement of a packet gives a result of its own
     has_result_sets = not drivers.IS_PSYCOPG2
-    session_attributes = ("_used_at", "_session_settings")  # These move with a connection through the pool.
+    session_attributes = ("_used_at", "_session_settings")
     _session_settings: session.Settings | None = None  # what the session already has; None behind a pooler
     _lock_wait = ROW_LOCK_SECONDS  # the lock timeout for the next preamble
-    # The SQL call with which the current transaction has taken an advisory lock on a random number. Another
-    # connection can repeat the call to wait for the transaction's end. It is empty before the first transaction.
+    # The call with which the current transaction has taken an advisory lock. Repeating it waits for that to end.
     _transaction_lock = ""
 
     @property
@@ -92,11 +85,10 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         self.is_lost = False
         connection = super().get_new_connection(conn_params)
         connection.autocommit = True
-        drivers.return_bytes(connection)  # makes binary columns arrive as bytes, not as memoryviews
+        drivers.return_bytes(connection)
         return connection
 
     def init_connection_state(self) -> None:
-        """Configures and checks a new connection. Django calls this after it has connected."""
         self._session_settings = None
         super().init_connection_state()
         self._configure_session()
@@ -118,7 +110,6 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             )
 
     def _configure_session(self) -> None:
-        """Applies the usual settings to the session, if the connection is direct."""
         info = self.connection.info
         statement = session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)
         is_direct = self._send(statement)  # Behind a pooler, the statement sets nothing and returns no row.
@@ -156,7 +147,6 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def writing(self, seconds: float) -> Iterator[None]:
-        """Limits the lock waits of the block's transaction to `seconds`, or to the default if that is shorter."""
         self._lock_wait = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         try:
             yield
@@ -166,9 +156,8 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     def transaction_end_sql(self) -> str:
         """Returns SQL with which another connection waits until the current transaction has ended and is replicated.
 
-        `run_transaction` runs it if the response to COMMIT is lost. The first statement waits for the advisory lock
-        that `preamble` took, and so for the transaction's end. The commit may then be visible although no standby has
-        it yet. So the second statement locks an arbitrary row, which writes to the write-ahead log. That makes the
+        The first statement waits for the advisory lock that `preamble` took. The commit may then be visible although no
+        standby has it. So the second locks an arbitrary row, which writes to the write-ahead log. That makes the
         waiting connection's own COMMIT wait for the standby, which gets the log in order and so has both commits.
         """
         return f"SELECT {self._transaction_lock}; SELECT FROM django_migrations LIMIT 1 FOR KEY SHARE"

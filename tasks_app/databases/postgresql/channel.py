@@ -1,11 +1,4 @@
-"""Lets Orbit's servers notify each other of new events, with PostgreSQL's LISTEN and NOTIFY.
-
-Each server has one *listener*, a connection that has run LISTEN. A database has one Orbit schema, so all servers use
-the same channel. To prove that notifications arrive, a listener also sends one to itself, the *echo*.
-
-The statements go straight to the driver's connection. `connection.round_trip` gives them what the backend's cursor
-would: a time limit, and the detection of a lost connection.
-"""
+"""Lets Orbit's servers notify each other of new events, with PostgreSQL's LISTEN and NOTIFY."""
 
 from __future__ import annotations
 
@@ -25,17 +18,12 @@ SESSION_NAME: Final = "orbit listener "  # followed by the node's incarnation
 
 
 class PostgreSQLChannel(Channel):
-    """Implements `Channel` with LISTEN and NOTIFY.
-
-    A listener puts its server's incarnation into its `application_name`, where other servers can see it. It also
-    listens on a channel of that name, on which it gets its own echo.
-    """
+    """A listener's `application_name` shows its incarnation to other servers, and names the channel of its echo."""
 
     def __init__(self, connection: DatabaseWrapper) -> None:
         self._connection = connection
 
     def notify(self, payload: str) -> None:
-        """Notifies all listeners. Does nothing unless this thread has an open connection outside a transaction."""
         connection = self._connection
         if notifications.is_idle(connection.connection):
             with connection.wrap_database_errors, connection.round_trip():
@@ -43,15 +31,13 @@ class PostgreSQLChannel(Channel):
 
     @contextmanager
     def listening(self, incarnation: str) -> Iterator[notifications.Subscription | None]:
-        """Makes a connection this server's listener for the block. Yields None behind a pooler."""
         connection = self._connection
         with connection.borrowed(), connection.wrap_database_errors:
             try:
                 with connection.round_trip():
                     subscription = notifications.subscribe(connection.connection, CHANNEL)
                 if subscription is not None:
-                    # Django's cursor sets the configured role for each statement, but `_count` bypasses that cursor.
-                    # So the role is set once, for the whole session.
+                    # `_count` bypasses Django's cursor, which would set the role for each statement.
                     connection.assume_role_for_session()
                     name = SESSION_NAME + incarnation
                     self._count(f"LISTEN \"{name}\"; SELECT set_config('application_name', %s, false)", name)
@@ -60,11 +46,6 @@ class PostgreSQLChannel(Channel):
                 connection.close()  # Otherwise the pool would lend a session that listens.
 
     def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
-        """Sends `payload` to this connection's own channel, and returns the number of all listeners.
-
-        If a live server has no listener, it sends nothing and returns 0. A server is live unless it has stopped, or has
-        had no heartbeat for `silence_seconds`.
-        """
         # The query notifies once per listener, so that its row count is their number. Only one echo arrives, because
         # PostgreSQL merges a transaction's equal notifications.
         sql = (
@@ -78,10 +59,7 @@ class PostgreSQLChannel(Channel):
         return self._count(sql, SESSION_NAME, payload, silence_seconds * US_PER_SECOND, SESSION_NAME)
 
     def _count(self, sql: str, *params: object) -> int:
-        """Executes `sql` on the driver's connection, and returns the number of rows.
-
-        Django's cursor would replace a lost session with one that does not listen.
-        """
+        """Counts the rows of `sql`. Django's cursor would replace a lost session with one that does not listen."""
         connection = self._connection
         with connection.wrap_database_errors, connection.round_trip(), connection.connection.cursor() as cursor:
             cursor.execute(sql, params)

@@ -51,8 +51,6 @@ _BACKUP_ROLES: Final = f"""
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The row of the query `_SERVER`: what the checks need to know about the server and the login."""
-
     database: str  # The three names are quoted for SQL.
     role: str  # whose privileges apply; it differs from the login with the option `assume_role`
     login: str  # the user that connected
@@ -69,7 +67,6 @@ class Server:
 
 
 def faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Returns a message for each fault that keeps Orbit from using this database."""
     try:
         server = Server(*first_row(connection, _SERVER))
     except (DataError, ProgrammingError) as error:
@@ -138,9 +135,8 @@ def _setting_faults(server: Server) -> list[str]:
             " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
             " Run: ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()"
         )
-    # Orbit applies most settings in each transaction, but that does not work for the next two. PostgreSQL uses
-    # `standard_conforming_strings` to parse the statements, before the transaction's settings take effect. The driver
-    # uses `DateStyle` to read the rows, when those settings may have expired.
+    # These two cannot be set per transaction. `standard_conforming_strings` is used to parse the statements before a
+    # transaction's settings take effect, and `DateStyle` to read the rows when they may have expired.
     if not server.has_standard_strings:
         messages.append(
             f"standard_conforming_strings is off. Run: {server.set_default('standard_conforming_strings = on')}"
@@ -174,7 +170,6 @@ def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list
 
 
 def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
-    """Reports a role that may not use Orbit's schema, or may not create it if it is missing."""
     may_create, may_use, may_create_tables, is_empty = first_row(
         connection,
         "SELECT has_database_privilege(current_database(), 'CREATE'), has_schema_privilege(id, 'USAGE'),"
@@ -194,7 +189,6 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
 
 
 def _table_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
-    """Reports a role that may not read and write all of Orbit's tables."""
     (count,) = first_row(
         connection,
         "SELECT count(DISTINCT oid) FROM pg_class, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege"

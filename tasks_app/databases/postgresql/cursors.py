@@ -1,8 +1,4 @@
-"""The cursor of the PostgreSQL backend, which sends a transaction's settings along with its first statement.
-
-Those settings, with BEGIN if needed, are the *preamble*. A *packet* is several statements, joined by semicolons and
-sent at once. A statement is *standalone* if it runs outside a transaction.
-"""
+"""The cursor of the PostgreSQL backend, which sends the connection's preamble along with a statement."""
 
 from __future__ import annotations
 
@@ -19,8 +15,7 @@ if TYPE_CHECKING:
     from tasks_app.databases.postgresql.base import DatabaseWrapper
 
 _FLAGS: Final = re.IGNORECASE | re.DOTALL
-# Matches a packet that has only SELECTs, none of which locks rows. After the first SELECT, the lookahead rules out a
-# locking clause such as FOR UPDATE, and a semicolon that is not followed by another SELECT.
+# Matches a packet that has only SELECTs, none of which locks rows.
 _PLAIN_READ: Final = re.compile(r"[\s(]*SELECT\b(?!.*(\bFOR\s+(UPDATE|NO|KEY|SHARE)\b|;(?![\s(]*SELECT\b)))", _FLAGS)
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|WITH)\b", _FLAGS)
 # These statements cannot run in a transaction, so they get no preamble. They therefore lack Orbit's `search_path`, and
@@ -32,10 +27,7 @@ _NUL_IN_SEARCHES: Final = "\x01\uffff"  # sorts next to NUL, and is neither prin
 
 
 def _searchable(query: str, args: Parameters) -> Parameters:
-    """Replaces NUL in the parameters of a plain read, so that a search for such text finds nothing instead of failing.
-
-    PostgreSQL cannot store NUL, and the drivers refuse to send it.
-    """
+    """Replaces NUL, which the drivers refuse to send, so that a search for it finds nothing instead of failing."""
     values = args if isinstance(args, Sequence) else ()
     if any(isinstance(value, str) and "\0" in value for value in values) and _PLAIN_READ.match(query):
         return [value.replace("\0", _NUL_IN_SEARCHES) if isinstance(value, str) else value for value in values]
@@ -43,15 +35,13 @@ def _searchable(query: str, args: Parameters) -> Parameters:
 
 
 class CursorWrapper:
-    """Wraps the driver's cursor. It puts the connection's preamble (see `base.py`) before a statement."""
-
     def __init__(self, cursor: Cursor, connection: DatabaseWrapper) -> None:
         self.cursor = cursor
         self._connection = connection
 
     def execute(self, query: str, args: Parameters = None) -> None:
         """Executes a statement. Retries a plain read outside a transaction if its connection was lost."""
-        query, args = with_plain_values(query, args)  # writes simple values into the SQL, which is faster
+        query, args = with_plain_values(query, args)
         args = _searchable(query, args)
         try:
             return self._execute(query, args)
@@ -70,7 +60,7 @@ class CursorWrapper:
                 self.cursor.execute(query, args)
             return
         preamble = self._connection.preamble(is_standalone_read=is_standalone and bool(_PLAIN_READ.match(query)))
-        # `round_trip` limits the time. A standalone write commits, so it is also checked for replication warnings.
+        # A standalone write commits, so it is checked for replication warnings.
         with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
             self.cursor.execute("; ".join([*preamble, query]), args)
         for _ in preamble:  # Skip the preamble's results, so that the caller reads those of its own query.

@@ -1,9 +1,4 @@
-"""The SQL of PostgreSQL, for the places where the engines differ. Transactions use it as `tx.dialect`.
-
-The base class `Dialect` says what each method returns. The comments here explain this engine's form of it.
-
-In a signature, `key` names the column or columns that identify a row. A `Query` is a statement and its parameters.
-"""
+"""The SQL of PostgreSQL, for the places where the engines differ."""
 
 import hashlib
 import struct
@@ -19,9 +14,9 @@ class PostgreSQLDialect(Dialect):
     # now() would be the start of the transaction.
     now_us_sql = "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000000 AS bigint)"
     has_single_writer = False
-    has_loose_index_scan = False  # GROUP BY reads every index entry, not one per group.
+    has_loose_index_scan = False
     needs_bookmarks = True
-    seeks_among_nulls = True  # A read of NULL entries can start at a primary key, because they have their own index.
+    seeks_among_nulls = True  # NULL entries have their own index.
     ordered_join = "JOIN"  # PostgreSQL cannot be told which table to read first.
     digest_type = "bytea"
 
@@ -38,12 +33,10 @@ class PostgreSQLDialect(Dialect):
         return f"{sql} {self.on_conflict(table, [key], changes)}", params
 
     def on_conflict(self, table: str, key: Sequence[str], changes: Mapping[str, str]) -> str:
-        # In the expressions of `changes`, `{old}` becomes the stored value and `{new}` the inserted one.
         changed = assignments(changes, old=table + ".{}", new="excluded.{}")
         return f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}"
 
     def combine_writes(self, writes: Sequence[Query]) -> list[Query]:
-        """Merges independent writes into one statement, by putting all but the last into a WITH clause."""
         if len(writes) < 2:
             return list(writes)
         *others, last = (sql for sql, _ in writes)
@@ -51,7 +44,6 @@ class PostgreSQLDialect(Dialect):
         return [(f"WITH {clauses} {last}", [value for _, params in writes for value in params])]
 
     def force_index(self, name: str) -> str:
-        """Imitates an index hint, which PostgreSQL lacks, with a join that adds the partial index's condition."""
         return schema_indexes.hint(name)
 
     def force_unique_index(self, name: str) -> str:
@@ -64,7 +56,6 @@ class PostgreSQLDialect(Dialect):
         return " UNION ALL ".join(f"({select})" for select in selects)
 
     def for_each(self, select: str, names: Sequence[str], rows: Rows) -> Query:
-        """Runs `select` for each row of values. `select` contains `{name}` for each of the `names`."""
         # A lateral join is planned once. In a UNION, planning each part would take longer than running it.
         columns = {name: f"each_{name}" for name in names}
         values = ", ".join([f"({placeholders(names)})"] * len(rows))
@@ -73,7 +64,6 @@ class PostgreSQLDialect(Dialect):
         return sql, [value for row in rows for value in row]
 
     def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
-        """Locks and selects the first `count` of these rows that match and that no other transaction has locked."""
         if len(row_ids) <= count:
             return super().lock_first(columns, table, key, row_ids, where, count)
         # A lateral join visits the rows in the order of the list, and locks no more of them once it has `count`.
@@ -84,7 +74,6 @@ class PostgreSQLDialect(Dialect):
         return sql, [*row_ids, count]
 
     def null_order(self, column: str) -> str:
-        """Returns the prefix that ORDER BY needs to follow an index after a test of `column IS NULL`."""
         return f"{column}, "  # The planner treats only a column that is compared with `=` as constant.
 
     def oldest_first(self, key: str) -> str:
@@ -96,10 +85,7 @@ class PostgreSQLDialect(Dialect):
         return f"{column} IS NULL ORDER BY {key} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
-        """Returns the query that takes an advisory lock for each unique key, on two 32-bit numbers from its hash.
-
-        A locking read does not wait for an uncommitted insert, so readers and inserters both take these locks.
-        """
+        """Takes an advisory lock for each key, on two 32-bit numbers from its hash."""
         # Sorted, so that overlapping batches cannot deadlock. Pairs never collide with locks on a single number.
         pairs = sorted({struct.unpack_from(">ii", hashlib.sha256(key.encode()).digest()) for key in keys})
         rows = ", ".join(f"({high}, {low})" for high, low in pairs)
@@ -111,11 +97,9 @@ class PostgreSQLDialect(Dialect):
         return [locking_read, locking_read]
 
     def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
-        """Splits the values of `IN (…)` into lists that are each read by an index seek."""
         return [[value] for value in values]  # Before version 17, a list can become a filter on the whole range.
 
     def filter_only(self, column: str) -> str:
-        """Wraps a column, so that a condition on it does not draw the planner to another index."""
         return f"COALESCE({column})"  # A test of the bare column would imply a partial index's IS NOT NULL.
 
     def row_list(self, rows: str) -> str:

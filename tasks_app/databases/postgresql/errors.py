@@ -34,7 +34,6 @@ class PostgreSQLErrors(Errors):
         return sqlstate(error)
 
     def is_busy(self, error: Exception) -> bool:
-        """Returns False: "busy" means that the whole database is locked, which happens only on SQLite."""
         return False
 
     def is_lost(self, error: Exception) -> bool:
@@ -45,10 +44,6 @@ class PostgreSQLErrors(Errors):
         return isinstance(error, OperationalError) and hasattr(error.__cause__, "diag")
 
     def constraint(self, error: Exception) -> str | None:
-        """Returns the name of the violated constraint, in the form that all engines share.
-
-        That is "PRIMARY" for a primary key, and the column's name for a column that was declared unique.
-        """
         name = _diagnostic(error, "constraint_name")
         if name is None or sqlstate(error) not in (_UNIQUE_VIOLATION, _CHECK_VIOLATION):
             return None

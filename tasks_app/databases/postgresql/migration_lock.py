@@ -19,11 +19,10 @@ POLL_SECONDS: Final = 0.2
 
 @contextmanager
 def migration_lock(connection: BaseDatabaseWrapper, waiting: Callable[[], None]) -> Iterator[None]:
-    """Holds the lock for the block. Calls `waiting` once if another process has it."""
     with closing(connection.copy()) as holder:
         holder.set_autocommit(False)
         with holder.cursor() as cursor:
-            for _ in lock_tries(waiting):  # raises MigrationLockTimeout when the time is up
+            for _ in lock_tries(waiting):
                 cursor.execute("SELECT pg_try_advisory_xact_lock(%s)", [KEY])
                 if cursor.fetchone()[0]:
                     break

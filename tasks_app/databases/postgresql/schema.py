@@ -38,16 +38,13 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
         table = model._meta.db_table
         if table in _CHANGED_ROWS_MAX:
             self.execute(f"ALTER TABLE {table} SET ({_AUTOVACUUM.format(_CHANGED_ROWS_MAX[table])})")
-        if table in schema_indexes.ADDITIONAL:  # a further statement that only PostgreSQL needs
+        if table in schema_indexes.ADDITIONAL:
             self.execute(schema_indexes.ADDITIONAL[table])
 
     def alter_field(
         self, model: type[Model], old_field: "Field[Any, Any]", new_field: "Field[Any, Any]", strict: bool = False
     ) -> None:
-        """Alters a field. If only its comment has changed, it sets just the comment.
-
-        Django would also set the type again, which fails for a column that a generated column is computed from.
-        """
+        """Sets a changed comment alone. Django also sets the type, which fails for a generated column's source."""
         if self._field_should_be_altered(old_field, new_field, ignore={"db_comment"}):  # type: ignore[attr-defined]
             super().alter_field(model, old_field, new_field, strict)
         elif old_field.db_comment != new_field.db_comment:
@@ -55,7 +52,6 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
             self.execute(f"COMMENT ON COLUMN {column} IS %s", [new_field.db_comment])
 
     def _create_index_sql(self, model: type[Model], *, name: str | None = None, **options: object) -> Statement:
-        """Makes the index partial if `CONDITIONS` has a WHERE clause for it."""
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
         statement: Statement = super()._create_index_sql(model, name=name, **options)  # type: ignore[misc]
@@ -64,7 +60,6 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
     def _unique_sql(
         self, model: type[Model], fields: "Sequence[Field[Any, Any]]", name: str, **options: object
     ) -> str | None:
-        """Adapts a unique constraint of a new table: adds its condition, and reorders its columns."""
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
         # False sorts first, so this moves the index's preferred column, if it has one, to the front.
@@ -73,7 +68,6 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
         return clause
 
     def _field_should_be_indexed(self, model: type[Model], field: "Field[Any, Any]") -> bool:
-        """Tells Django to create no index for the foreign keys in `UNINDEXED_REFERENCES`."""
         is_wanted = (model._meta.db_table, field.column) not in schema_indexes.UNINDEXED_REFERENCES
         return is_wanted and super()._field_should_be_indexed(model, field)  # type: ignore[misc]
 

@@ -4,11 +4,8 @@ If the statistics lack a queue, tenant or state, the planner expects one row for
 so it may choose a bad one, and PostgreSQL has no index hints to prevent that.
 
 Orbit imitates hints with partial indexes, which a query can use only if its WHERE clause implies the index's condition.
-`schema.py` creates some indexes with a condition that is always true. `hint` adds that condition to the queries that
-should use the index, and so the other queries cannot use it.
-
-For example, `task_in_namespace` has the condition `yields <> -1`. Every task meets it, but the planner does not know
-that. It therefore considers the index only for a query that contains `yields <> -1` too.
+Some indexes get a condition such as `yields <> -1`, which is always true although the planner does not know it. `hint`
+adds it to the queries that should use the index, and so the other queries cannot use it.
 """
 
 from typing import Final
@@ -25,9 +22,8 @@ _HINT_CONDITIONS: Final = {
     **tag_index.CONDITIONS,
 }
 
-# The WHERE clause of each partial index. No clause may test only the state. An update such as
-# `WHERE task_id = … AND state = 'READY'` would imply that clause, and the planner might then read the whole index to
-# find the one row.
+# The WHERE clause of each partial index. None may test only the state, because `WHERE task_id = … AND state = 'READY'`
+# would imply it, and the planner might then read the whole index to find the one row.
 CONDITIONS: Final = {
     **_HINT_CONDITIONS,  # The next three entries replace those of the same name, and extend their conditions.
     # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
@@ -51,10 +47,8 @@ CONDITIONS: Final = {
     "audit_of_kind": "actor_kind = ANY ('{COMMAND,USER}')",
 }
 
-# For `ORDER BY id LIMIT n`, the planner may prefer the primary key to these indexes, and read the whole table if the
-# matches are at its other end. To make that plan seem costly, `hint` adds the test `<condition> OR <_SEEMS_EXPENSIVE>`.
-# All rows of the wanted index meet the condition, so a plan that uses the index can omit the test. Every other plan
-# must run the test for each row.
+# For `ORDER BY id LIMIT n`, the planner may prefer the primary key to these indexes, and read the whole table. To make
+# that seem costly, `hint` adds `<condition> OR <_SEEMS_EXPENSIVE>`, which only a plan with the wanted index can omit.
 _IN_ID_ORDER: Final = {
     "task_in_namespace": CONDITIONS["task_in_namespace"],
     "task_needing_attention": CONDITIONS["task_needing_attention"],

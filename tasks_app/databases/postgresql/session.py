@@ -3,8 +3,7 @@
 Behind PgBouncer, consecutive transactions use different sessions, which the project's own queries use too, so each
 transaction sets them for itself. A direct connection owns its session and sets them once.
 
-A *packet* is several statements that are sent at once. Its *preamble* is the two statements that the backend puts
-first: `BEGIN` or `STANDALONE` (outside a transaction), and the result of `local_settings`.
+A preamble has two statements: `BEGIN` or `STANDALONE`, and the result of `local_settings`.
 """
 
 import re
@@ -18,9 +17,8 @@ SCHEMA: Final = "orbit"
 BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
 STANDALONE: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
-# These queries find out where a proxy such as Pgpool-II sends reads and writes. Each returns a row if what its name
-# says is true. Pgpool-II routes the first as a read. It routes any packet of two statements as a write, which is why
-# the second repeats its statement.
+# Each of these returns a row if its name is true. Pgpool-II routes the first as a read. It routes any packet of two
+# statements as a write, which is why the second repeats its statement.
 READS_FROM_STANDBY: Final = "SELECT 1 WHERE current_setting('in_hot_standby', true) = 'on'"
 WRITES_TO_PRIMARY: Final = "SELECT 1 WHERE NOT pg_is_in_recovery(); SELECT 1 WHERE NOT pg_is_in_recovery()"
 
@@ -47,8 +45,7 @@ USUAL: Final = Settings()
 def session_settings(*, announced_pid: int, server_version: int) -> str:
     """A statement that applies `USUAL` to the session and returns a row, but only on a direct connection.
 
-    `announced_pid` is the process ID that the client was told when it connected. A pooler announces a made-up one,
-    because it has to route cancel requests itself. The connection is therefore direct if that ID is the session's own.
+    `announced_pid` is the process ID that the client was told when it connected. A pooler announces a made-up one.
     """
     values = _values(USUAL, server_version) | {"default_transaction_isolation": "read committed"}
     return f"SELECT {_set_configs(values, is_local=False)} WHERE pg_backend_pid() = {announced_pid}"
@@ -66,7 +63,6 @@ def local_settings(settings: Settings, of_session: Settings | None, server_versi
 
 
 def _values(settings: Settings, server_version: int) -> dict[str, str]:
-    """Returns the values of PostgreSQL's configuration parameters for these settings, by name."""
     role, lock_seconds, is_long = settings
     client_silence = "0" if is_long else f"{NEXT_STATEMENT_SECONDS}s"  # "0" turns a timeout off.
     values = {
@@ -94,7 +90,6 @@ def _set_configs(values: dict[str, str], *, is_local: bool) -> str:
 
 
 def without_preamble(packet: str) -> str:
-    """Removes the two statements of the preamble from a packet, if it has them."""
     return packet.split("; ", 2)[-1] if packet.startswith((BEGIN, STANDALONE)) else packet
 
 

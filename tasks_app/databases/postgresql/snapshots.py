@@ -3,9 +3,8 @@
 A session, a prepared transaction or a replication slot can each still need old row versions. Such a *holder* has a
 *horizon*, the oldest transaction ID that it needs, and vacuum keeps all versions from that transaction on.
 
-To report a holder, Orbit must know how old it is. PostgreSQL shows every horizon, but only a privileged user sees when
-another user's transaction began. Standbys and replication slots have no start time at all. In those cases, the audit
-log translates the horizon into a time, because each audit row has both a time and a transaction ID (`xmin`).
+Only a privileged user sees when another user's transaction began, and standbys and slots have no start time. The audit
+log then translates the horizon into a time, because each of its rows has both a time and a transaction ID (`xmin`).
 """
 
 from bisect import bisect_left
@@ -72,7 +71,6 @@ def _estimate_start(cursor: CursorWrapper, horizon: str, before_us: int) -> int 
     seconds = range(before_us - DATED_SECONDS_MAX * US_PER_SECOND, before_us + 1, US_PER_SECOND)
 
     def existed_at(at_us: int) -> bool:
-        # `id_floor` turns a time into the smallest ID of that time.
         cursor.execute(_LAST_ENTRY_IS_NEWER, [horizon, id_floor(seconds.start), id_floor(at_us)])
         row = cursor.fetchone()
         return row is not None and bool(row[0])

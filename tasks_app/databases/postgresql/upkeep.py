@@ -25,7 +25,6 @@ _SIZE: Final = """
 
 class PostgreSQLUpkeep(Upkeep):
     def faults(self, *, before_migration: bool) -> list[str]:
-        """Returns a message for each fault. `migrate` fixes none of them, so `before_migration` makes no difference."""
         return checks.faults(self.connection)
 
     def warnings(self) -> list[str]:
@@ -37,11 +36,7 @@ class PostgreSQLUpkeep(Upkeep):
         return f"PostgreSQL {version}, schema {SCHEMA}, READ COMMITTED, UTF8, {'durable' if durable else 'fsync off'}"
 
     def probe(self, run: Callable[[str], object]) -> None:
-        """Raises a database error if the server is unreachable or refuses writes. `run` executes one statement.
-
-        The UPDATE matches no row, but the server refuses it whenever it would refuse a new task. A missing table,
-        as before the first migration, is no error.
-        """
+        """The UPDATE matches no row, but the server refuses it whenever it would refuse a new task."""
         try:
             run("UPDATE orbit_application SET running = running WHERE application_id = ''")
         except ProgrammingError as error:
@@ -63,18 +58,16 @@ class PostgreSQLUpkeep(Upkeep):
                     raise
                 self.connection.close()  # Django leaves a migration's transaction open if a deferred statement fails.
                 with closing(self.connection.copy()) as other:
-                    grants = checks.migration_grants(other)  # the SQL that would give this role the missing privileges
+                    grants = checks.migration_grants(other)
                 raise CommandError(
                     f"{str(error).splitlines()[0]}. Migrate as the owner of the tables, or have an administrator hand"
                     f" them over. Run: {grants}"
                 ) from error
 
     def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-        """Analyzes the tables that have doubled. It ignores the arguments, and reads the tables from the catalog."""
         statistics.analyze_doubled(self.connection)
 
     def old_snapshots(self, before_us: int) -> dict[str, int]:
-        """Returns what has kept vacuum from removing rows since `before_us` or longer, and since when."""
         return snapshots.held_since(self.connection, before_us)
 
     def size(self) -> Size:

@@ -26,7 +26,6 @@ def limit(connection: Connection, seconds: float) -> Iterator[None]:
 
 
 def _descriptor_of(connection: Connection) -> int | None:
-    """Returns the socket to shut down, or None if the connection is closed. The watchdog's thread calls this."""
     try:
         return int(connection.fileno())
     except driver.Error:
@@ -38,5 +37,4 @@ def _warn(count: int) -> None:
     logger.warning("the database did not respond in time", extra={"connections": count})
 
 
-# It looks for new requests every two seconds, and calls `_warn` with the number of connections that it has broken.
 _watchdog: Final = Watchdog("orbit-database-watchdog", seconds=2.0, report=_warn)

@@ -1,8 +1,4 @@
-"""The SQLite backend: Django's own, with an adjustable lock timeout and one writing thread at a time.
-
-In a server, threads share a pool of connections. A wrapper has a connection only inside a transaction, a statement or a
-`borrowed()` block.
-"""
+"""The SQLite backend: Django's own, with an adjustable lock timeout and one writing thread at a time."""
 
 import sqlite3
 import threading
@@ -43,7 +39,7 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
     features_class = DatabaseFeatures
     dialect = SQLiteDialect()
     sends_batches = False  # The driver executes one statement at a time.
-    session_attributes = ("_lock_wait", "transaction_mode")  # These move with a connection through the pool.
+    session_attributes = ("_lock_wait", "transaction_mode")
     _lock_wait = SQLITE_LOCK_SECONDS  # the value currently set on the connection
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
@@ -64,13 +60,11 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def writing(self, seconds: float) -> Iterator[None]:
-        """Makes this thread the only writer during the block, and limits its lock waits to about `seconds`."""
         ends_at = time.monotonic() + seconds
         if not _writer.acquire(timeout=max(1.0, seconds)):
             raise OperationalError("database is locked by another thread of this process")
         try:
-            # The pool reserves a connection for lease renewals. They wait for this writer anyway, so it may use that
-            # connection rather than wait for readers to return theirs.
+            # Lease renewals wait for this writer anyway, so it may use their connection rather than wait for readers.
             with self.borrowed(may_use_reserve=True):
                 self._set_lock_timeout(ends_at - time.monotonic())
                 yield
@@ -79,7 +73,6 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
 
     @property
     def channel(self) -> None:
-        """None, because SQLite has no notifications."""
         return None
 
     def transaction_end_sql(self) -> None:
@@ -87,11 +80,9 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
         return None
 
     def long_statements(self) -> AbstractContextManager[None]:
-        """Does nothing, because SQLite has no statement timeout to raise."""
         return nullcontext()
 
     def _set_lock_timeout(self, seconds: float) -> None:
-        """Limits the next transaction's wait for the write lock to `seconds`, or to the default if that is shorter."""
         timeout_seconds = lock_seconds(seconds, default=SQLITE_LOCK_SECONDS)
         if timeout_seconds != self._lock_wait:
             self.connection.execute(f"PRAGMA busy_timeout = {timeout_seconds * 1000}")

@@ -1,9 +1,4 @@
-"""The SQL of SQLite, for the places where the engines differ. Transactions use it as `tx.dialect`.
-
-The base class `Dialect` says what each method is for.
-
-In a signature, `key` names the column or columns that identify a row. A `Query` is a statement and its parameters.
-"""
+"""The SQL of SQLite, for the places where the engines differ."""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -15,10 +10,10 @@ _ARMS_MAX = 500  # the most SELECTs in one UNION (SQLITE_MAX_COMPOUND_SELECT); l
 
 
 class SQLiteDialect(Dialect):
-    now_us_sql = None  # The process's clock is the database's.
+    now_us_sql = None
     has_single_writer = True
-    has_loose_index_scan = False  # GROUP BY reads every index entry, not one per group.
-    seeks_among_nulls = False  # A read of a unique index's NULL entries cannot start at a primary key.
+    has_loose_index_scan = False
+    seeks_among_nulls = False
     ordered_join = "CROSS JOIN"  # SQLite reads the left table of this join first.
     digest_type = "BLOB"
 
@@ -33,12 +28,10 @@ class SQLiteDialect(Dialect):
         return insert_statement(table, columns, rows, verb="REPLACE INTO")
 
     def on_conflict(self, table: str, key: Sequence[str], changes: Mapping[str, str]) -> str:
-        # In the expressions of `changes`, `{old}` becomes the stored value and `{new}` the inserted one.
         changed = assignments(changes, old="{}", new="excluded.{}")
         return f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}"
 
     def force_index(self, name: str) -> str:
-        # An index that only PostgreSQL has is replaced by the one that serves its queries here.
         return f" INDEXED BY {SUBSTITUTE_INDEXES.get(name, name)}"
 
     def force_unique_index(self, name: str) -> str:
@@ -51,7 +44,6 @@ class SQLiteDialect(Dialect):
         return " UNION ALL ".join(f"SELECT * FROM ({select})" for select in selects)
 
     def null_order(self, column: str) -> str:
-        """Adds nothing to ORDER BY, which can follow an index here even after a test of `column IS NULL`."""
         return ""
 
     def oldest_first(self, key: str) -> str:
@@ -61,23 +53,18 @@ class SQLiteDialect(Dialect):
         return f"{column} IS NULL ORDER BY rowid DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
-        """Returns no locks: with one writer, no other transaction can have an uncommitted insert of a key."""
-        return []
+        return []  # With one writer, no other transaction can have an uncommitted insert.
 
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
-        """Returns the read unchanged: with one writer, nothing can be committed while it runs."""
         return [locking_read]
 
     def seek_lists(self, values: Collection[str]) -> list[Collection[str]]:
-        """Keeps the values of `IN (…)` in one list, because SQLite seeks to each of them."""
         return [values]
 
     def filter_only(self, column: str) -> str:
-        """Returns the bare column, because a condition on it cannot draw the planner away from a forced index."""
         return column
 
     def row_list(self, rows: str) -> str:
-        """Returns the list for `(a, b) IN (…)`, which must be a subquery here."""
         return f"VALUES {rows}"
 
     def byte_length(self, text: str) -> str:
@@ -87,8 +74,7 @@ class SQLiteDialect(Dialect):
         return f"CHAR({code})"
 
     def exact_text_type(self, column: str, connection: BaseDatabaseWrapper, *, ascii_only: bool = False) -> str:
-        """Returns the type `column` unchanged, because SQLite compares text byte for byte by default."""
-        return column
+        return column  # SQLite compares text byte for byte by default.
 
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:
         return "text"

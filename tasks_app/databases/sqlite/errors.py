@@ -35,10 +35,7 @@ class SQLiteErrors(Errors):
 
 @cache
 def _unique_constraints_by_message() -> dict[str, str]:
-    """Maps the message of each possible unique violation to the constraint's name, which the message lacks.
-
-    As on the other engines, a primary key is called "PRIMARY", and a unique column's constraint has the column's name.
-    """
+    """Maps the message of each possible unique violation to the constraint's name, which the message lacks."""
     found: dict[str, str] = {}
     for model in apps.get_models():
         table, fields = model._meta.db_table, model._meta.local_fields

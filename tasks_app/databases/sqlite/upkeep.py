@@ -47,7 +47,7 @@ class SQLiteUpkeep(Upkeep):
             yield
             return
         with open(f"{self.connection.settings_dict['NAME']}.migrating", "w") as file:
-            for _ in lock_tries(waiting):  # calls `waiting` after the first failure, and raises when the time is up
+            for _ in lock_tries(waiting):
                 try:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break

@@ -1,18 +1,10 @@
 """Decides which problems are due for an alert, and lets only one process send it.
 
-Several servers or workers may notice the same problem. They coordinate through a *channel*: a row for one kind of
-problem in one namespace, and one destination. The row's column `sent` records the last alert about each problem.
+`claim` stores in the column `claimed` what `sent` will become, and blocks the channel by moving `next_at` ahead.
+`confirm` copies `claimed` to `sent`, and unblocks it. An unconfirmed claim ends after `CLAIM_SECONDS`, and the next one
+describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones.
 
-1. A sender calls `claim`, which picks the problems that are due. It stores in the column `claimed` what `sent` will
-   become, and blocks the channel by moving `next_at` ahead. This claim has nothing to do with the claim of a task.
-2. The sender sends the alert.
-3. It calls `confirm`, which copies `claimed` to `sent`, and unblocks the channel.
-
-Without a confirmation, the claim ends after `CLAIM_SECONDS`, and the next one describes the problems as they are then.
-So an outage loses no alert and leaves no backlog of stale ones.
-
-A token bucket limits each channel's rate of alerts. The row stores only the time at which the bucket is full again,
-`refilled_at`, and each alert moves that time ahead.
+A token bucket limits each channel's rate. The row stores only the time at which it is full again, `refilled_at`.
 """
 
 import hashlib
@@ -57,10 +49,7 @@ class Claim:
 
 
 class _Sent(NamedTuple):
-    """The last alert about a problem. The columns `sent` and `claimed` have one for each problem's key, as JSON.
-
-    A problem consists of *items*, such as tasks. It is reported again only if it has an item newer than the last alert.
-    """
+    """The last alert about a problem. The columns `sent` and `claimed` have one for each problem's key, as JSON."""
 
     newest_item_at: int = 0  # when the newest item that the alert covered arose; 0 if it covered none
     at: int = 0  # when the alert was claimed; 0 if there was no alert
@@ -79,7 +68,6 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
     began = time.monotonic()
     problems = find()
     search_seconds = time.monotonic() - began
-    # A problem may be reported again only if its last alert was before this time.
     repeat_before = now_us - channel.repeat_seconds * US_PER_SECOND
     sent = _still_relevant(row.sent, problems, repeat_before)
     due = [problem for problem in problems if _is_due(problem, sent.get(problem.key, _Sent()), now_us, repeat_before)]
@@ -94,7 +82,6 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
 
 
 def _alerts_left(channel: Channel, *, us_until_full: int) -> int:
-    """Returns how many alerts the bucket allows now. It regains one every `refill_seconds` until it is full."""
     spent = -(-us_until_full // (channel.refill_seconds * US_PER_SECOND))  # rounded up
     return BUCKET_ALERTS - spent
 
@@ -107,14 +94,9 @@ def _record_empty_search(row: AlertChannel, sent: dict[str, _Sent], search_secon
 
 
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
-    """Chooses the problem for the next alert, which is normally the first.
-
-    A destination may refuse one problem's text every time, which must not block the other problems. So if the last
-    claim was never confirmed, this chooses the problem after the claimed one.
-    """
+    """Chooses the first problem, or the one after an unconfirmed claim, whose text may be refused every time."""
     sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
     for index, problem in enumerate(due):
-        # A problem without a record gets the defaults of `_Sent`, whose time is 0.
         claimed_at = _Sent(*claimed.get(problem.key, ())).at
         confirmed_at = _Sent(*sent.get(problem.key, ())).at
         if claimed_at > confirmed_at:
@@ -136,13 +118,11 @@ def confirm(channel: Channel, claim_id: str) -> None:
 
 
 def namespaces_alerted(kind: Kind) -> set[str]:
-    """Returns the namespaces that still have a record of a sent alert of this kind."""
     rows = AlertChannel.objects.filter(kind=kind).exclude(sent=_NOTHING_SENT)
     return set(rows.values_list("namespace_id", flat=True))
 
 
 def _row_of(channel: Channel) -> AlertChannel:
-    """Returns the channel's row, which it creates on first use."""
     rows = AlertChannel.objects.filter(pk=channel.channel_id)
     if row := rows.first():
         return row
@@ -173,10 +153,6 @@ def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int
 
 
 def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> bool:
-    """Whether the problem has an unreported item that is at least `gather_us` old, and its last alert is old enough.
-
-    The wait of `gather_us` lets related items arrive, so that one alert covers them all.
-    """
     has_news = any(sent.newest_item_at < at <= now_us - problem.gather_us for at in problem.times)
     return has_news and sent.at <= repeat_before
 
@@ -184,8 +160,7 @@ def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> b
 def _update(row: AlertChannel, wait_seconds: float, **columns: str | int) -> bool:
     """Writes the columns, and blocks the channel for `wait_seconds`. Returns False if another process wrote first.
 
-    Every write changes `next_at`, so comparing it with the value in `row` shows whether the row is still as it was
-    read.
+    Every write changes `next_at`, so that column shows whether the row is still as it was read.
     """
 
     def write(tx: Tx) -> int:

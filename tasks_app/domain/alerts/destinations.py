@@ -27,7 +27,6 @@ class NotSent(Exception):
 
 
 def configured() -> dict[str, Send]:
-    """Returns a function that sends an alert for each configured destination, by the destination's name."""
     senders: dict[str, Send] = {}
     if settings.ORBIT.alert_webhook_url:
         senders["webhook"] = _post

@@ -1,10 +1,6 @@
 """Finds the problems that alerts report, and writes the text of an alert.
 
-There is one search for each kind of problem: incidents, dead letters and, in `stalls.py`, stalled queues. Each returns
-`Problem`s, from which `channels.py` picks those that are due. `summarize` turns them into a subject, a text and a link.
-
-A search that is made for a worker gets the worker's `queue_scope`: the IDs of the queues that it may see, or None for
-all. A description has only names, counts and times, because payloads, results and errors may contain secrets.
+A description has only names, counts and times, because payloads, results and errors may contain secrets.
 """
 
 from collections import Counter
@@ -99,7 +95,6 @@ def link_to(path: str) -> str:
 
 
 def all_incidents(namespace_id: str) -> list[Problem]:
-    """Returns a problem for each incident, which is a group of tasks that became UNKNOWN for the same cause."""
     return [
         _incident_problem(incident, [task.since for task in incident.tasks])
         for incident in open_incidents([namespace_id])
@@ -107,10 +102,7 @@ def all_incidents(namespace_id: str) -> list[Problem]:
 
 
 def incidents_needing_person(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
-    """Like `all_incidents`, but counts only the tasks that a person must reconcile.
-
-    While an inquiry is asking workers about a task's outcome, the task may still resolve itself, and needs no person.
-    """
+    """Like `all_incidents`, without the tasks that an inquiry may still resolve."""
     problems = []
     for incident in open_incidents([namespace_id]):
         visible = [task for task in incident.tasks if queue_scope is None or task.queue_id in queue_scope]
@@ -158,8 +150,7 @@ def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
 def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
     """Returns the namespace's dead letters as at most two problems.
 
-    A dead letter at the head of a sequence *halts* the sequence. Such dead letters are a problem of their own, so that
-    a recent alert about ordinary dead letters does not delay the alert about them.
+    Those that halt a sequence are a problem of their own, so that a recent alert about the others does not delay them.
     """
     tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
     dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
@@ -171,7 +162,6 @@ def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) 
 
 def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
     """Describes the halted sequences as one problem. It omits their keys, which are made from tasks' arguments."""
-    # (the head's handler, halted since)
     heads = list(halted.values_list(halts.of_head("handler__handler"), "halted_at"))
     if not heads:
         return []

@@ -1,11 +1,7 @@
 """Hands alerts to a tenant's workers, which send them with their own mail settings.
 
-A worker calls `claim`, which returns an alert that is due and keeps other workers from sending it for a while. After
-sending the alert, the worker calls `confirm`. `channels.py` keeps the record of both.
-
-The server finds and describes incidents (groups of UNKNOWN tasks) and dead letters itself. It cannot do that for
-*refusals*, the outbox entries that it has refused, because those are in the project's database. For them, the worker
-passes the time of the latest refusal and writes the text, and the server only decides whether an alert is due.
+The server cannot describe *refusals*, the outbox entries that it has refused, because those are in the project's
+database. For them, the worker writes the text, and the server only decides whether an alert is due.
 """
 
 from functools import partial
@@ -44,7 +40,6 @@ def confirm(principal: Principal, claim_id: str) -> None:
 
 
 def _claim_refusals(principal: Principal, latest_at: int) -> tuple[str, Summary] | None:
-    """Claims an alert if a refusal is newer than the last one reported."""
     # A channel decides from a list of problems whether an alert is due. Only the time in this one is real.
     problem = Problem(principal.namespace_id, count=1, facts={}, path="", times=[latest_at])
     found = channels.claim(_channel_of(principal, Kind.REFUSALS), lambda: [problem])

@@ -1,12 +1,4 @@
-"""The periodic job that logs incidents (groups of UNKNOWN tasks) and sends the server's alerts.
-
-Each step lists the searches that are worth making, one for each namespace and kind of problem. It looks for incidents
-every time, and for the *backlog* of dead letters and stalled queues only once a minute.
-
-It then sends what is due to each destination. Every server runs this job, so the servers coordinate through a
-*channel*: a row for one kind of problem, one namespace and one destination. `channels.claim` gives one server the right
-to send an alert. Unless `channels.confirm` follows, the alert is retried later.
-"""
+"""The periodic job that logs incidents and sends the server's alerts. Every server runs it."""
 
 import math
 import time
@@ -38,8 +30,6 @@ class _Search(NamedTuple):
 
 
 class Alerts:
-    """The job. A server calls `step` periodically."""
-
     def __init__(self) -> None:
         self._backlog_checked_at = -math.inf
 
@@ -58,11 +48,7 @@ class Alerts:
 
 
 def next_alert_sql(tx: Tx) -> str:
-    """Returns the query with which an idle server decides whether it can skip this job.
-
-    It gives 0 if a step may have something to do, and otherwise NULL. With a destination, the job always runs. Without
-    one, it only logs incidents, and so runs only if some task is UNKNOWN.
-    """
+    """Returns the idle poll's query, which gives 0 if a step may have something to do, and otherwise NULL."""
     if destinations.configured():
         return "SELECT 0"
     incident = (
@@ -92,7 +78,6 @@ def _backlog_searches() -> Iterator[_Search]:
 
 
 def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None:
-    """Sends the due alerts to one destination, for up to `TURN_SECONDS`."""
     ends_at = time.monotonic() + TURN_SECONDS
     for namespace_id, kind, find in searches:
         channel = Channel(namespace_id, kind, destination)
@@ -111,10 +96,7 @@ def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None
 
 
 def _namespaces_with(attention: str) -> list[str]:
-    """Returns the namespaces that have an `UNKNOWN` or a `DEAD` task, as `attention` says.
-
-    Takes one index seek for each namespace. The planner could turn EXISTS into a scan of all tasks.
-    """
+    """Takes one index seek for each namespace, because the planner could turn EXISTS into a scan of all tasks."""
     tasks = using_index(Task.objects.filter(namespace_id=OuterRef("pk"), attention=attention), "task_needing_attention")
     firsts = Namespace.objects.values_list("pk", Subquery(tasks.order_by("task_id").values("task_id")[:1]))
     return [namespace_id for namespace_id, task_id in firsts if task_id]

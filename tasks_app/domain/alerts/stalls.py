@@ -1,7 +1,6 @@
 """Finds the stalled queues, and why their tasks do not start.
 
-A periodic job observes the queues, and marks a priority as *starving* if its tasks have waited too long. A queue is
-stalled if it had such a priority at the last observation, and is not paused.
+A queue is stalled if it is not paused, and had a starving priority at the last observation.
 """
 
 from collections import defaultdict

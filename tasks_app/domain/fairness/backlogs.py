@@ -1,16 +1,4 @@
-"""Keeps `orbit_key_backlog`, the index of fairness keys that claims read, in sync with the tasks. Enforces key limits.
-
-A claim must find the keys that are next in line without reading all tasks. So the table has a row for each *group* of a
-key's claimable tasks: those with the same lane, handler and tier. Each row repeats the values by which claims rank the
-key. The first is its *share*: its *slots* (reserved and running tasks) divided by its weight. Ties go to the earlier
-*turn* in the queue's round robin (`rules/key_choice.py`).
-
-When the ledger writes a transaction that has changed a key, it calls `recompute`, which has three steps:
-
-1. Reading. It writes the tasks, and locks the queue's row. It then reads the key's rows, and whether each still has a
-   task. It also reads the key's *gate* (`limits/key_gates.py`), which has its limits and how much of them is used.
-2. Deciding. It checks the transaction's claims and starts against the gate, and works out the new share and turn.
-3. Writing. It returns the statements that insert, update and delete the key's rows.
+"""Keeps `orbit_key_backlog` in sync with the tasks, and enforces the limits of keys.
 
 Under the queue's lock, each transaction sees the tasks of all earlier ones. Limits are therefore exact, and a row is
 never deleted while its group has a claimable task.
@@ -55,8 +43,6 @@ class _KeyState(NamedTuple):
 
 
 class _Row(NamedTuple):
-    """A row of `orbit_key_backlog`, and whether its group still has a task."""
-
     backlog_ref: int
     group: Group
     state: _KeyState
@@ -64,16 +50,12 @@ class _Row(NamedTuple):
 
 
 class _Queue(NamedTuple):
-    """The columns of a queue that concern keys."""
-
     has_fairness_keys: bool
-    key_clock: int  # the position of the round robin; a turn is a value of this clock
+    key_clock: int
     keyless_turn: int  # the turn of the tasks without a key, which act as one key
 
 
 class _Snapshot(NamedTuple):
-    """What a transaction has read about the changed keys of one queue."""
-
     queue: _Queue
     gates: dict[str, KeyGate]
     rows: dict[str, list[_Row]]
@@ -82,9 +64,7 @@ class _Snapshot(NamedTuple):
 def recompute(
     tx: Tx, changes: KeyChanges, *, task_writes: Sequence[Query] = (), also_lock: Collection[str] = ()
 ) -> tuple[list[int], list[Query]]:
-    """Runs `task_writes`, locks the queues, and works out the new rows of the changed keys. Raises KeyLimit.
-
-    The writes and the locks share one round trip.
+    """Runs `task_writes` and locks the queues, in one round trip. Raises KeyLimit.
 
     Returns the row counts of `task_writes`, and the statements that update the keys. `also_lock` names the other
     queues whose rows the transaction is going to update, so that all are locked in id order.
@@ -163,10 +143,8 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
             continue  # It was deleted before its deferred changes were written.
 
         has_keys, clock, keyless_turn, *defaults = queue_columns[queue_id]
-        # An idle gate has a key's limits, with no slots in use. The slots of the counted keys are added first.
         idle_gates = key_gates.idle_gates(Defaults._make(defaults), queue.keys, settings)
         gates = key_gates.with_counts(idle_gates, counts)
-        # The gates of the other keys are still idle.
         uncounted_gates = {key: gates[key] for key in gates.keys() - counted_keys}
         stored_shares = {key: key_rows[0].state.share for key, key_rows in rows.items()}
         gates |= gates_with_slots(tx, queue_id, uncounted_gates, stored_shares, queue.keys)
@@ -179,9 +157,7 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
 def _always_counted(changes: QueueChanges) -> list[str]:
     """Returns the changed keys whose reserved and running tasks are counted even if they have no limits.
 
-    These are the keys that gained a claimable task, and those that changed without a claim or a change of slots, for
-    example by getting new settings. Counting corrects a stale share. The remaining keys only had tasks claimed or
-    ended, which happens too often to count each time. `gates_with_slots` handles them.
+    Counting corrects a stale share. Keys that only had tasks claimed or ended change too often to be counted each time.
     """
     return [key for key, change in changes.keys.items() if change.groups or not (change.claimed or change.slots)]
 
@@ -191,11 +167,8 @@ def gates_with_slots(
 ) -> dict[str, KeyGate]:
     """Returns the gates with the slots that their keys occupy after this transaction's claims and finishes.
 
-    `idle` has each key's gate with its limits, but with no slots counted.
-
     Counting is slow on a busy queue, because the index still has the entries of tasks that have just ended. So only
-    keys with limits are counted, in another round trip. For any other key, the slots are worked out from its stored
-    share in `shares`, plus this transaction's change.
+    keys with limits are counted. For any other key, the slots are worked out from its stored share.
     """
     limited: dict[str, KeyGate] = {}
     adjusted: dict[str, KeyGate] = {}
@@ -204,7 +177,7 @@ def gates_with_slots(
             limited[key] = gate
         else:
             change = changes[key]
-            running_before = key_choice.running_of(shares.get(key, 0), gate.weight)  # converts the share back
+            running_before = key_choice.running_of(shares.get(key, 0), gate.weight)
             # The stored share may be stale, but the key has at least the tasks that were just claimed.
             running_after = max(change.claimed, running_before + change.slots)
             adjusted[key] = gate.after(running=running_after, reserved=0)
@@ -213,7 +186,6 @@ def gates_with_slots(
 
 
 def by_key_index(tx: Tx) -> str:
-    """Returns the index hint for finding rows of `orbit_key_backlog` by queue and key."""
     return tx.dialect.force_unique_index("key_backlog_unique")
 
 
@@ -227,7 +199,6 @@ def has_tasks_sql(tx: Tx) -> str:
 
 
 def _rows_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
-    """Selects the rows of the keys, each with whether it still has a task."""
     sql = (
         "SELECT fairness_key, backlog_ref, lane, handler_ref, tier, share, turn, turn_at, opens_at,"
         f" ({has_tasks_sql(tx)}) FROM orbit_key_backlog b{by_key_index(tx)}"
@@ -290,7 +261,7 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
 
     The gate's counts already include the claimed tasks. Raises KeyLimit.
     """
-    budget = gate.budget  # the token bucket of the key's start rate
+    budget = gate.budget
     if change.starts and budget is not None:
         # In the bucket's unit, one start costs `per_us`.
         level = budget.level_now(now_us) - change.starts * budget.per_us
@@ -298,7 +269,7 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
             raise KeyLimit
         gate = gate._replace(budget=replace(budget, level=level, level_at=max(now_us, budget.level_at)))
     if change.claimed:
-        allowance = gate.allowance(now_us)  # how many more tasks may be claimed; None without limits
+        allowance = gate.allowance(now_us)
         if allowance is not None and allowance < 0:
             raise KeyLimit
     return gate
@@ -321,13 +292,12 @@ def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int
         positions[key] = min(stored, as_newcomer) if changes.keys[key].has_new_settings else stored
 
     round_robin = RoundRobin(queue.key_clock, positions)
-    round_robin.replay(changes.turns, now_us)  # moves the clock and the turn of each key that was served
+    round_robin.replay(changes.turns, now_us)
     queue = queue._replace(key_clock=round_robin.clock, keyless_turn=round_robin.positions[None].turn)
     return queue, round_robin.positions
 
 
 def opens_at(gate: KeyGate, now_us: int) -> int:
-    """Returns from when claims should consider a key with this gate: OPEN for now, a time, or CLOSED."""
     if gate.closed_reason(now_us) is None:
         return OPEN
     return gate.next_start_at(now_us) or CLOSED

@@ -1,11 +1,7 @@
 """Collects what a transaction does to fairness keys, so that the keys' rows can be updated once, at its end.
 
-Each ledger has a `KeyChanges`, in which it notes every task with a key that is inserted, becomes claimable, is claimed
-or ends. The ledger's last flush passes the object to `backlogs.py`, which updates the rows from which claims choose
-keys. Until then, claims and starts in the same transaction read the object to allow for what is not written yet.
-
-Two things decide a key's rank, and both are tracked here. A key occupies one *slot* for each of its reserved or running
-tasks. And each claimed task uses one *turn* of its key in the queue's round robin (`rules/key_choice.py`).
+The ledger's last flush passes its `KeyChanges` to `backlogs.py`. Until then, claims and starts in the same transaction
+read it to allow for what is not written yet.
 """
 
 from collections import defaultdict
@@ -28,8 +24,6 @@ class Group(NamedTuple):
 
 @dataclass(slots=True)
 class KeyChange:
-    """One transaction's changes to one key."""
-
     groups: set[Group] = field(default_factory=set)  # those that gained a claimable task
     may_be_empty: bool = False  # a group may have lost its last task
     slots: int = 0  # the change in reserved and running tasks
@@ -49,8 +43,6 @@ class KeyChange:
 
 @dataclass(slots=True)
 class QueueChanges:
-    """One transaction's changes to the keys of one queue."""
-
     keys: defaultdict[str, KeyChange] = field(default_factory=lambda: defaultdict(KeyChange))
     turns: list[ServedKey] = field(default_factory=list)  # the key of each claimed task, in order
     has_new_tasks: bool = False
@@ -80,7 +72,6 @@ class KeyChanges:
         return self.queues[queue_id].keys[key]
 
     def for_queue(self, queue_id: str) -> dict[str, KeyChange]:
-        """Returns the changed keys of a queue, for reading."""
         return dict(self.queues[queue_id].keys) if queue_id in self.queues else {}
 
     def running_change(self, queue_id: str, key: str) -> int:
@@ -93,7 +84,6 @@ class KeyChanges:
         self.queues[queue_id].has_new_tasks = True
 
     def note_claimable(self, queue_id: str, key: str, group: Group) -> None:
-        """Records that a task of the key became claimable, so that its group needs a row."""
         self.of(queue_id, key).groups.add(group)
 
     def note_opened(self, tasks: Iterable[Opened]) -> None:
@@ -104,19 +94,14 @@ class KeyChanges:
                 self.note_claimable(task.queue_id, task.fairness_key, group)
 
     def note_read(self, queue_id: str, read: RoundRobin) -> None:
-        """Records the round robin as a claim has read it.
-
-        A transaction can claim more than once. The stored rows do not show its earlier claims yet, so a key that it has
-        read before keeps the position that it has here.
-        """
+        """Records what a claim has read. Known keys keep their positions, since the rows lack the earlier claims."""
         known = self._round_robins.setdefault(queue_id, read)
         known.positions = read.positions | known.positions
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         """Records that a task was claimed, which uses its key's turn. The tasks without a key share the key None."""
         round_robin = self._round_robins.get(queue_id)
-        # `serve` advances the key's turn and the *clock*, which is the current position of the round robin. If the
-        # claim has not read the round robin, the clock is None, and is worked out when the changes are written.
+        # If the claim has not read the round robin, the clock is None, and is worked out when the changes are written.
         served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
         self.queues[queue_id].turns.append(served)
         if key is not None:

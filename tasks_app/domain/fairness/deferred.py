@@ -1,12 +1,8 @@
 """Spares the lock on a queue's row when a server claims or ends tasks whose fairness keys have no limits.
 
-Updating a key's rows takes the queue's lock (`backlogs.py`), for which several servers would compete. But if a key has
-no limits, claiming or ending its tasks changes only the order of the keys, and that can be written a little later. This
-applies only while several servers share the queue, so that each has a count part in it (`limits/count_parts.py`).
-
-1. The ledger asks `is_possible`, and then calls `apply`.
-2. After the commit, the changes wait in `unwritten`, where this server's claims take them into account.
-3. The job in `upkeep/key_ranks.py` writes them soon afterwards, and removes them from `unwritten`.
+Claiming or ending such tasks changes only the order of the keys, which can be written a little later. After the commit,
+the changes wait in `unwritten`, where this server's claims see them, until `upkeep/key_ranks.py` writes them. This
+applies only while several servers share the queue, so that each has a count part in it.
 
 Another transaction may be setting a limit at the same time, and locks all count parts to do so. `apply` locks this
 server's part before it checks for limits. If the other transaction came first, the check sees the new limit. Otherwise
@@ -52,7 +48,6 @@ class Unwritten:
             return set(self._batches)
 
     def add(self, changes: KeyChanges) -> None:
-        """Appends a committed transaction's changes to the batches, and wakes the job that writes them."""
         with self._lock:
             for queue_id, queue in changes.queues.items():
                 keys, turns = self.of(queue_id)
@@ -73,10 +68,7 @@ unwritten = Unwritten()
 
 
 def applies_to(queue_id: str) -> bool:
-    """Whether this process is a server with a part in the queue.
-
-    Other processes have no incarnation, and do not run the job that writes the batches.
-    """
+    """Whether this process has a part in the queue, and is a server, since only servers write the batches."""
     return bool(count_parts.this_process.incarnation) and queue_id in count_parts.this_process.parts
 
 
@@ -93,8 +85,7 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
             return False
         adds_tasks = queue.has_new_tasks or any(change.groups for change in queue.keys.values())
         if adds_tasks:
-            # New claimable tasks need their keys' rows at once. If the server crashed before writing those rows, claims
-            # would not find the tasks.
+            # If the server crashed before writing the rows of new claimable tasks, claims would not find them.
             return False
         moves_tasks = any(change.slots or change.claimed or change.starts for change in queue.keys.values())
         # Without the part's lock, a limit that is being set would not wait for this transaction.
@@ -125,17 +116,11 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 
 def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
-    """Selects a row (queue_id, has_limits, is_affected) for each changed queue.
-
-    `has_limits` says whether any key of the queue has a limit or a pause. `is_affected` says the same of the keys that
-    this transaction has changed.
-    """
+    """Selects each changed queue, whether any of its keys has a limit or a pause, and whether a changed key has."""
     selects, params = [], []
     for queue_id, queue in changes.queues.items():
         is_affected = "FALSE"
         if queue.keys:
-            # COALESCE gives a value if the queue has a default limit for keys, or a changed key has its own or is
-            # paused.
             is_affected = (
                 "COALESCE(q.key_max_running, q.key_start_rate_starts, (SELECT 1 FROM orbit_fairness_key"
                 f" WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(queue.keys)})"

@@ -1,12 +1,7 @@
 """Updates the ranking of fairness keys in a transaction that only ends attempts. It is a shortcut for `backlogs.py`.
 
-Claims choose keys from the rows of `orbit_key_backlog`. They prefer the key with the lowest *share*: its *slots*
-(reserved and running tasks) divided by its weight. Ending an attempt frees a slot, and so lowers the share. It adds and
-removes no rows, so the ledger calls this module instead of the general `backlogs.recompute`.
-
-Most keys have no settings, so one statement lowers their shares without reading them. Only keys with a weight or limits
-are read and recomputed. Such a key may have been at its limit, so its column `opens_at`, which says from when claims
-consider the key, is recomputed too.
+Ending an attempt lowers a share, and adds and removes no rows. Most keys have no settings, so one statement lowers
+their shares without reading them. Keys with a weight or limits are read and recomputed, because they may open again.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,10 +18,7 @@ from tasks_app.rules import key_choice
 
 
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Updates the keys after running the statements `after`, and returns the row counts of those statements.
-
-    The statements must lock the queues.
-    """
+    """Runs the statements `after`, which must lock the queues, and then updates the keys. Returns their row counts."""
     queues = {queue_id: queue.keys for queue_id, queue in changes.queues.items()}
     share_updates = [_lower_plain_shares(tx, queue_id, keys) for queue_id, keys in queues.items()]
     queries = [_rows_with_settings_query(tx, queue_id, keys) for queue_id, keys in queues.items()]
@@ -39,7 +31,6 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
     """Returns the statement that lowers the shares of the keys without settings, whose weight is 1."""
-    # `change.slots` is the change in the key's slots. Ended attempts make it negative, so the amounts are positive.
     amounts = [key_choice.share_of(-change.slots, weight=1) for change in keys.values()]
     amount, amount_params = dialect.value_by_id("fairness_key", list(keys), amounts)
     sql = (
@@ -65,7 +56,6 @@ def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChang
 
 def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Sequence[Sequence[Any]]) -> None:
     """Writes the shares of the keys in these rows, and reopens those that a freed slot lets start a task."""
-    # A key's *idle gate* has its limits, with no tasks counted. `gates_with_slots` adds the tasks that remain.
     idle, shares = {}, {}
     for key, _, share, _, max_running, starts, per_ms, *settings in rows:
         idle[key] = key_gates.idle_gate(Defaults(max_running, starts, per_ms), KeyRow._make(settings))

@@ -1,10 +1,7 @@
 """Writes the settings of fairness keys: their weight, limits and pause.
 
-Claims choose keys from the rows of `orbit_key_backlog`. While a limit, a pause or a hold lets a key start no task, the
-column `opens_at` of its rows marks it as *closed*, and claims skip it. So whenever settings change, the keys that they
-may have closed must be reopened. `store` does that for one key, and `reopen_all` for all keys of a queue.
-
-The callers in `tenants/` lock the queue's row first, and publish LIMITS_CHANGED afterwards.
+Whenever settings change, the keys that they may have closed must be reopened. The callers in `tenants/` lock the
+queue's row first, and publish LIMITS_CHANGED afterwards.
 """
 
 import logging
@@ -39,12 +36,11 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
     count_parts.wait_for_writers(tx, queue_id)
     now_us = tx.now_us
     gate = key_gates.read(tx, queue_id, [key])[key]
-    budget = gate.budget  # the token bucket of the start rate that has applied so far
+    budget = gate.budget
     full_at = now_us if budget is None else key_tokens.full_at(budget, now_us)
     is_partly_spent = full_at > now_us
     is_default = settings == KeySettings()
-    # The key's row in `orbit_fairness_key` also stores its token bucket and its hold. With default settings, the row
-    # is needed only until the bucket is full and the hold is over. It gets that time as its `expires_at`.
+    # With default settings, the key's row is needed only until its token bucket is full and its hold is over.
     needed_until = max(full_at, gate.held_until)
     if is_default and needed_until <= now_us:
         FairnessKey.objects.filter(queue_id=queue_id, fairness_key=key).delete()
@@ -75,9 +71,7 @@ def reopen_all(tx: Tx, queue_id: str) -> None:
     A claim checks the limits of each key that it considers, and closes those that may not start. A queue can have any
     number of keys, so `tx` reopens only the first batch. The others follow its commit, one transaction each.
     """
-    # A transaction that found its keys without limits locks only its count part, not the queue. Wait for such
-    # transactions to end, so that the new limits count the tasks that they claim.
-    count_parts.wait_for_writers(tx, queue_id)
+    count_parts.wait_for_writers(tx, queue_id)  # as in `store`
     last_key = _reopen_batch(tx, queue_id, after="")  # The empty string sorts before every key.
     if last_key is not None:
         tx.after_commit(partial(_reopen_rest, queue_id, last_key))

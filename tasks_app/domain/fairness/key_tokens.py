@@ -1,10 +1,7 @@
 """Stores the token buckets that enforce the start rates of fairness keys, in `orbit_fairness_key`.
 
-A key that takes its rate from the queue's defaults has no settings, so it gets a temporary row for its bucket.
-
-A `StartBudget` is such a bucket in memory. It has room for `starts` starts, and refills evenly over `per_us`. Its
-*level* is its content at the time `level_at`. To keep fractions of a start as integers, one start counts as `per_us`
-units in the level, and as `TOKENS_PER_START` units in the column `tokens`.
+A key that takes its rate from the queue's defaults has no settings, so it gets a temporary row for its bucket. One
+start counts as `per_us` units in a `StartBudget`, and as `TOKENS_PER_START` units in the column `tokens`.
 """
 
 from collections.abc import Mapping
@@ -28,9 +25,8 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
         expiry = full_at(budget, budget.level_at)
         rows.append((queue_id, key, default_weight, is_paused, tokens, budget.level_at, expiry))
     sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
-    # If the row exists, `{new}` (the inserted expiry) replaces `{old}` (the stored one), with two exceptions. A row
-    # with settings never expires, and keeps its NULL. And a row must not expire before its hold ends. The hold is
-    # checked in SQL, because it may have been committed after this transaction read the row.
+    # A row with settings keeps its NULL, and a row must not expire before its hold ends. The hold is checked in SQL,
+    # because it may have been committed after this transaction read the row.
     expires_at = "CASE WHEN {old} IS NULL OR orbit_fairness_key.held_until > {new} THEN {old} ELSE {new} END"
     changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": expires_at}
     clause = tx.dialect.on_conflict("orbit_fairness_key", ("queue_id", "fairness_key"), changes)

@@ -11,4 +11,4 @@ def recheck(tx: Tx, resource_ref: int) -> None:
     changes = KeyChanges()
     now_claimable = resource_keys.recheck(tx, resource_ref)
     changes.note_opened(now_claimable)
-    backlogs.apply(tx, changes)  # updates the rows from which claims learn which fairness keys have claimable tasks
+    backlogs.apply(tx, changes)

@@ -1,13 +1,8 @@
 """Lets several servers count a queue's tasks without competing for its row (docs/internals/decisions/count-parts.md).
 
-Each process adds its changes of the numbers of unfinished and running tasks to its own row of `orbit_count_part`, its
-*part*. If the queue's row has 10 unfinished tasks and two parts have +3 and -1, the true count is 12. Folding the parts
-then writes 12 to the queue's row and 0 to both parts. A limit needs the whole count in one row, so setting one closes
-the parts: they are folded and deleted.
-
-A queue has parts exactly when its `parts_folded_at` is set. `quotas.py` then writes to a part instead of the queue's
-row. Parts are added and removed only while the queue's row is locked. A periodic job (`upkeep/count_parts.py`) decides
-when to open and fold them.
+A limit needs the whole count in one row, so setting one closes the parts. A queue has parts exactly when its
+`parts_folded_at` is set. Parts are added and removed only while the queue's row is locked. A periodic job
+(`upkeep/count_parts.py`) decides when to open and fold them.
 """
 
 import threading
@@ -42,19 +37,13 @@ _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "applicatio
 
 
 class Part(NamedTuple):
-    """Identifies a row of `orbit_count_part`."""
-
     queue_id: str
     application_id: str
     writer: str  # the incarnation of a server, or `_SHARED_WRITER`
 
 
 class ProcessParts:
-    """What this process knows about its parts.
-
-    If that is out of date, an update of the counts matches no row. The transaction then restarts, after
-    `refresh_own_parts` has corrected this object.
-    """
+    """What this process knows about its parts. If that is wrong, an update matches no row, which causes a restart."""
 
     def __init__(self) -> None:
         self.incarnation = ""  # set only in a server
@@ -106,7 +95,6 @@ def eligible_queues(tx: Tx) -> QuerySet[Queue]:
 
 
 def has_abandoned_part(tx: Tx) -> Exists:
-    """Returns a filter for the queues with a part whose server is gone."""
     parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer=_SHARED_WRITER)
     return Exists(parts_of_servers.exclude(writer__in=_recently_seen_servers(tx).values("incarnation")))
 
@@ -135,10 +123,7 @@ def open_own_parts(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def refresh_own_parts(queue_ids: Collection[str]) -> None:
-    """Brings `this_process.parts` up to date for these queues, after an update of their counts has matched no row.
-
-    Where a queue has parts, this process gets one too.
-    """
+    """Corrects `this_process.parts` for these queues. Where a queue has parts, this process gets one too."""
     _forget_own_parts(queue_ids)
     run_idempotent_transaction(lambda tx: _add_own_parts(tx, with_parts(lock_queues(tx, queue_ids))))
 
@@ -166,20 +151,16 @@ def _forget_own_parts(queue_ids: Collection[str]) -> None:
 
 
 def fold(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Moves the values of the parts into the rows of their queues and applications, and sets the parts to zero.
-
-    It skips locked queues and parts, and waits for no lock once it has locked a part.
-    """
+    """Folds the queues' parts. It skips locked queues and parts, and waits for no lock once it has locked a part."""
     queues = with_parts(lock_queues(tx, queue_ids, skip_locked=True))
     if not queues:
         return
     now_us = tx.now_us
-    # Unlike `close`, this locks the applications before the parts. That cannot deadlock, because locked parts are
-    # skipped.
+    # Unlike `close`, this locks the applications first. That cannot deadlock, because locked parts are skipped.
     _, part_rows = tx.queries(lock_applications_query(tx, queues), lock_parts_query(tx, queues, skip_locked=True))
     parts = [LockedPart(*row) for row in part_rows]
-    # Skipped parts can make a total negative. Suppose that part A has +1 for a task's submission, and part B has -1 for
-    # its end. If A is skipped, the total is -1. A queue's row cannot store that, so the queue waits for the next fold.
+    # A total can be negative if a skipped part has a task's submission and another has its end. A queue's row cannot
+    # store that, so the queue waits for the next fold.
     totals = count_rows.totals_by_queue(queues, parts)
     storable_totals = {queue_id: total for queue_id, total in totals.items() if min(total) >= 0}
     folded_refs = [part.part_ref for part in parts if part.queue_id in storable_totals]

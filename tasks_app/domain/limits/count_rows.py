@@ -1,8 +1,4 @@
-"""Locks and writes the rows in which tasks are counted: those of queues, count parts and applications.
-
-A queue's true counts are those in its own row plus those in its parts. `count_parts.py` uses these functions to *fold*
-the parts: it locks the rows, adds them up with `totals_by_queue`, and writes the totals with `store_statements`.
-"""
+"""Locks and writes the rows in which tasks are counted: those of queues, count parts and applications."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
@@ -80,7 +76,6 @@ def lock_applications_query(tx: Tx, queues: LockedQueues) -> Query:
 
 
 def totals_by_queue(queues: LockedQueues, parts: Sequence[LockedPart]) -> dict[str, Counts]:
-    """Returns each queue's stored counts plus those of its parts."""
     totals = {queue_id: queue.stored for queue_id, queue in queues.items()}
     for part in parts:
         totals[part.queue_id] = totals[part.queue_id].plus(part.unfinished, part.running)

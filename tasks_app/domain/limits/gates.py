@@ -1,11 +1,7 @@
 """Decides whether a queue or an application may run another task.
 
-A gate has the two limits of a queue or an application: `max_running` and the start rate. A task must pass the gates of
-both its queue and its application. Claims, starts and the explanation of why a task waits all use this module.
-
-Gates are read without locks, so they may be out of date. The final decision is made by the counters' updates in
-`quotas.py`, which have the limits in their WHERE clauses. A count with a limit is never split into count parts, so the
-column `running` has all of it.
+Gates are read without locks, so they may be out of date. The counters' updates in `quotas.py` make the final decision.
+A count with a limit is never split into count parts, so the column `running` has all of it.
 """
 
 from collections.abc import Sequence
@@ -29,7 +25,7 @@ class Gate(NamedTuple):
 
     max_running: int | None
     running: int
-    budget: StartBudget | None  # the token bucket of the start rate; None without one
+    budget: StartBudget | None
 
     @property
     def free_permits(self) -> int | None:

@@ -23,7 +23,6 @@ class Holds:
         return bool(self._until)
 
     def add(self, queue_id: str, key: str | None, until: int) -> None:
-        """Adds a hold until a time. Of several holds on the same queue or key, the latest counts."""
         self._until[queue_id, key] = max(until, self._until.get((queue_id, key), 0))
 
     def covers(self, queue_id: str, key: str | None) -> bool:
@@ -53,7 +52,7 @@ def _key_statement(tx: Tx, queue_id: str, key: str, until: int) -> Query:
     weight, is_paused, tokens_at = 1, False, 0  # the defaults, for a key that has no row yet
     row = (queue_id, key, weight, is_paused, tokens_at, until, until)
     sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [row])
-    # If the row exists, it keeps the later of each time. `{old}` is the stored value, and `{new}` the inserted one.
+    # If the row exists, it keeps the later of each time.
     changes = {
         "held_until": "CASE WHEN {old} > {new} THEN {old} ELSE {new} END",
         "expires_at": "CASE WHEN {old} < {new} THEN {new} ELSE {old} END",  # A row with settings keeps its NULL.

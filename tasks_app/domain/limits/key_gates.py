@@ -1,12 +1,7 @@
 """Decides whether a fairness key may run another task.
 
-A key's *gate* has its limits, from its own settings or its queue's defaults, and how much of them is used. The key is
-*closed* while they let it start no task.
-
-Claims, starts and the explanation of why a task waits read gates without locks. `fairness/backlogs.py` reads them
-again while the queue's row is locked, and makes the final decision for keys with limits.
-
-A key's *budget* is the token bucket of its start rate: it has room for `starts` starts, and refills over `per_ms`.
+Gates are read without locks. `fairness/backlogs.py` reads them again while the queue's row is locked, and makes the
+final decision for keys with limits.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -45,10 +40,8 @@ class KeySettings(NamedTuple):
 
 
 class ClosedReason(Enum):
-    """Why no further task of a key may start."""
-
     PAUSED = "KEY_PAUSED"  # by the key's settings
-    HELD = "KEY_HELD"  # A snoozing task has put the key on hold.
+    HELD = "KEY_HELD"
     LIMIT = "KEY_LIMIT"  # `max_running` is reached.
     START_RATE = "KEY_START_RATE"
 
@@ -75,8 +68,6 @@ class KeyRow(NamedTuple):
 
 
 class KeyGate(NamedTuple):
-    """The limits that apply to one key, and how much of them is used."""
-
     weight: int
     paused: bool
     max_running: int | None
@@ -97,7 +88,6 @@ class KeyGate(NamedTuple):
         return min(free, default=None)
 
     def closed_reason(self, now_us: int) -> ClosedReason | None:
-        """Returns why no further task may be claimed, or None if one may."""
         if self.paused:
             return ClosedReason.PAUSED
         if self.held_until > now_us:
@@ -141,8 +131,7 @@ def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
     budget = None
     if starts is not None and per_ms is not None:
         per_us = per_ms * US_PER_MS
-        # `StartBudget` counts one start as `per_us` units, so the stored tokens are converted. A key without stored
-        # tokens has a full bucket.
+        # `StartBudget` counts one start as `per_us` units. A key without stored tokens has a full bucket.
         level = starts * per_us if row.tokens is None else row.tokens * per_us // TOKENS_PER_START
         budget = StartBudget(starts, per_us, level, row.tokens_at or 0)
     return KeyGate(
@@ -162,7 +151,6 @@ def read(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, KeyGate]:
 
 
 def settings_query(queue_id: str, keys: Collection[str]) -> Query:
-    """Selects the key and `KEY_COLUMNS`, for those of the keys that have a row."""
     sql = (
         f"SELECT fairness_key, {KEY_COLUMNS} FROM orbit_fairness_key k"
         f" WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(keys)})"
@@ -171,14 +159,12 @@ def settings_query(queue_id: str, keys: Collection[str]) -> Query:
 
 
 def idle_gates(defaults: Defaults, keys: Collection[str], settings: Sequence[Sequence[Any]]) -> dict[str, KeyGate]:
-    """Returns the gates for the rows of `settings_query`, as if the keys had no reserved or running tasks."""
     default_gate = idle_gate(defaults, KeyRow())
     own = {key: idle_gate(defaults, KeyRow._make(columns)) for key, *columns in settings}
     return {key: own.get(key, default_gate) for key in keys}
 
 
 def counts_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
-    """Counts the reserved and the running tasks of each key."""
     # This runs once for each state, because with `state IN`, old statistics can make MariaDB read the whole queue.
     in_state = (
         "SELECT state, fairness_key, COUNT(*)"

@@ -1,8 +1,4 @@
-"""Reads the limits, pauses and holds that decide whether a queue's tasks may be claimed or started. It takes no locks.
-
-Callers run `of_queues_query` or `of_tasks_query`, often in one round trip with other queries, and pass the rows to
-`by_queue`.
-"""
+"""Reads the limits, pauses and holds that decide whether a queue's tasks may be claimed or started, without locks."""
 
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
@@ -17,8 +13,6 @@ _JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {paus
 
 
 class QueueLimits(NamedTuple):
-    """The state of one queue. `queue` and `application` each have a `max_running` and a start rate, with their use."""
-
     queue_id: str
     application_id: str
     weight: int

@@ -4,9 +4,6 @@ The counters are columns of the queue and application rows, and are updated just
 because that order gave 1.7 times the throughput of the reverse. Each limit is part of the update's WHERE clause, so the
 row count shows whether the limit allowed the change.
 
-If several servers share a queue without limits, each server instead writes its counts to a row of its own, its *part*
-(`count_parts.py`). A queue's parts are *opened* when it begins to count in this way, and *closed* when it stops.
-
 A decrement is never rejected: a counter that is too low stays at 0, and the task still ends. `upkeep/observation.py`
 and `orbit_check` find wrong counters by comparing them with the tasks.
 """
@@ -39,18 +36,16 @@ def counter_statements(
 ) -> tuple[list[Query], Callable[[Sequence[int]], None]]:
     """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
-    The ledger runs the statements, and passes their row counts to the function. If a statement has matched no row, the
-    function raises QueueFull, ApplicationFull, RunningLimit or Restart. Only increments are checked against a limit, so
-    lowering a limit does not affect admitted tasks.
+    The function raises QueueFull, ApplicationFull, RunningLimit or Restart. Only increments are checked against a
+    limit, so lowering one does not affect admitted tasks.
 
-    `queues` and `applications` have the deltas by ID. `parts` has this process's parts in those queues, in ID order. A
-    queue's delta goes to its part if it has one, and otherwise to its own row. A part is written even if its delta is
-    zero, because `fairness/deferred.py` relies on the part's lock.
+    `parts` has this process's parts in the `queues`, in ID order, which take the deltas instead of the queues' rows. A
+    part is written even if its delta is zero, because `fairness/deferred.py` relies on the part's lock.
     """
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
     }
-    count_parts.this_process.note_written(queue_changes)  # tells the upkeep of parts which queues are in use
+    count_parts.this_process.note_written(queue_changes)
     queue_rows = {queue_id: change for queue_id, change in queue_changes.items() if queue_id not in parts}
     application_rows = _application_row_changes(applications, queue_changes, parts)
 
@@ -70,8 +65,7 @@ def counter_statements(
             if checks_limits and queue_id in queue_rows and _is_refused_by_limit(queue_id, queue_rows[queue_id]):
                 raise _refusal(queue_rows[queue_id], QueueFull)
         if queue_ids:
-            # No limit explains the miss, so this process was wrong about the queue's parts. It brings its list of
-            # parts up to date, and the transaction then runs again.
+            # No limit explains the miss, so this process was wrong about the queue's parts.
             refresh = partial(count_parts.refresh_own_parts, queue_ids)
             raise Restart("the parts of a queue's counts were opened or closed", refresh)
         if unmatched:
@@ -83,11 +77,7 @@ def counter_statements(
 def _application_row_changes(
     applications: Mapping[str, Sequence[int]], queue_changes: Mapping[str, Counts], parts: Mapping[str, Part]
 ) -> dict[str, Counts]:
-    """Returns the changes to the applications' own rows.
-
-    An application's count is its row plus the parts of its queues. So what is added to a part is left out here, or it
-    would count twice.
-    """
+    """Leaves out what is added to a part, because an application's count already includes its queues' parts."""
     changes = {application_id: Counts(*applications[application_id]) for application_id in sorted(applications)}
     for queue_id, part in parts.items():
         in_part = queue_changes[queue_id]
@@ -96,10 +86,7 @@ def _application_row_changes(
 
 
 def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: bool) -> Query:
-    """Returns the update that changes the counters in one row. `kind` is "queue" or "application".
-
-    It matches no row if an increment would exceed its limit, or if the queue has parts.
-    """
+    """The update matches no row if an increment would exceed its limit, or if the queue has parts."""
     changes = []
     guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""  # set while the queue has parts
     params: list[Any] = []
@@ -154,7 +141,6 @@ class StartBudget:
 
     @classmethod
     def of(cls, starts: int | None, per_ms: int | None, level: int, level_at: int) -> Self | None:
-        """Returns the budget, or None if there is no start rate."""
         return None if starts is None or per_ms is None else cls(starts, per_ms * 1000, level, level_at)
 
     def level_now(self, now_us: int) -> int:
@@ -162,7 +148,6 @@ class StartBudget:
         return min(self.starts * self.per_us, self.level + max(0, now_us - self.level_at) * self.starts)
 
     def left(self, now_us: int) -> int:
-        """Returns how many whole starts are available."""
         return self.level_now(now_us) // self.per_us
 
     def next_at(self, now_us: int, starts: int = 1) -> int:
@@ -194,8 +179,8 @@ def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
     """Returns the update that spends `amount` starts of a queue's or an application's start budget.
 
-    `key` is the table's ID column, and `identity` its value. The update matches no row if the budget is too small. It
-    computes `StartBudget.level_now` in SQL, so that concurrent transactions cannot spend the same starts.
+    It matches no row if the budget is too small. It computes `StartBudget.level_now` in SQL, so that concurrent
+    transactions cannot spend the same starts.
     """
     now, period = f"{now_us:d}", "start_rate_per_ms * 1000"
     # The bucket is full after one period at most. Capping the elapsed time there keeps every product within 64 bits.

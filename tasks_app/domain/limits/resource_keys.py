@@ -1,19 +1,14 @@
 """Enforces resource keys: at most `resource_limit` tasks of a namespace with the same key run concurrently.
 
-A key has that many permits, and the column `held` of its row counts those in use. A `resource_ref` is that row's ID.
+Thousands of READY tasks may wait for one key, and claims must not step over all those *waiters*. So most are *hidden*
+in the lane HELD. In each *group* of waiters with the same queue and handler, as many as the key has free permits are
+*opened*, by moving them to the lane KEYED.
 
-Thousands of READY tasks may wait for one key, and claims must not step over all those *waiters*. So most waiters are
-*hidden* in the lane HELD, which claims do not read. Only as many as the key has free permits are *opened*, by moving
-them to the lane KEYED. A worker claims only from certain queues and handlers, so that many are opened in each *group*
-of waiters with the same queue and handler. With one free permit and waiters in two queues, for example, the first
-waiter of each queue is opened. When one of the two is claimed, the other is hidden again.
+Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
+Waiters are locked with SKIP LOCKED, which keeps the lock order free of cycles. If a waiter that should be opened is
+skipped, the key gets a `recheck_at`, and a sweep calls `recheck`.
 
-The ledger collects a transaction's `Changes`, and calls `update_permits`, which counts the permits and moves the
-waiters. Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not
-missed. Waiters are locked with SKIP LOCKED, which keeps the lock order free of cycles. If a waiter that should be
-opened is skipped, the key gets a `recheck_at`, and a sweep calls `recheck`.
-
-The column `held` and the lane HELD are unrelated to each other, and to the holds of queues.
+The column `held` counts the permits in use. It is unrelated to the lane HELD, and both are to the holds of queues.
 """
 
 from collections import defaultdict
@@ -55,8 +50,7 @@ class Changes:
 
     def __init__(self) -> None:
         self.held: dict[int, int] = defaultdict(int)  # the change in permits in use, by `resource_ref`
-        # The part of `held` that may exceed the limit. The ledger adds to it when a task becomes UNKNOWN: that task may
-        # still be running, so it gets a permit even if none is free.
+        # The part of `held` that may exceed the limit: a task that becomes UNKNOWN may still be running.
         self.forced: dict[int, int] = defaultdict(int)
         self.groups: dict[int, set[Group]] = defaultdict(set)
 
@@ -65,8 +59,7 @@ class Changes:
 
     def note(self, resource_ref: int, *, held: int, group: Group | None) -> None:
         """Records that `held` permits were acquired (released, if negative), and that `group`'s waiters changed."""
-        # `update_permits` locks every key that has an entry in `self.held`, even 0. So no entry is made if neither the
-        # permits nor the waiters change, as when a reserved task starts.
+        # `update_permits` locks every key with an entry, even 0, so none is made if nothing changes.
         if held or group is not None:
             self.held[resource_ref] += held
         if group is not None:
@@ -81,7 +74,6 @@ def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
     opened: list[Opened] = []
     for resource_ref, change in sorted(changes.held.items()):
         held, limit = _lock_key(tx, resource_ref)
-        # Forced permits may exceed the limit, so only the others are checked.
         requested = change - changes.forced[resource_ref]
         if requested > 0 and held + requested > limit:
             raise NoPermit(resource_ref)
@@ -94,17 +86,13 @@ def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
 
 
 def _update_lanes(tx: Tx, resource_ref: int, groups: set[Group], *, held_change: int, free: int) -> list[Opened]:
-    """Opens and hides the waiters of a locked key to match its `free` permits. Returns the tasks that it has opened.
-
-    `groups` are those whose waiters the transaction has changed.
-    """
+    """Opens and hides the waiters of a locked key. `groups` are those whose waiters the transaction has changed."""
     has_released = held_change < 0
     if has_released:
         groups = {*_waiting_groups(tx, resource_ref), *groups}  # A released permit affects all waiters.
     elif held_change > 0:
         _hide_excess_waiters(tx, resource_ref, free)
-    # Without a free permit, no waiter can be opened. After a release, the groups are still checked, which hides any
-    # KEYED waiters.
+    # After a release, the groups are checked even without a free permit, which hides any KEYED waiters.
     if not free and not has_released:
         return []
     moved = _open_first_waiters(tx, resource_ref, groups, free)
@@ -123,7 +111,6 @@ def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
     moved = _open_first_waiters(tx, resource_ref, set(_waiting_groups(tx, resource_ref)), free)
     if moved.is_complete:
         key.update(recheck_at=None)
-    # Wake the claim scheduler, because waiters may have become claimable.
     hint = Hint(HintKind.PERMIT_FREED, namespace_id=key.get().namespace_id)
     tx.after_commit(lambda: publish(hint))
     return moved.tasks
@@ -154,8 +141,6 @@ def hide_from_claims(tx: Tx, task_id: str) -> None:
 
 
 class _KeyRow(NamedTuple):
-    """How many of a key's permits are in use, and how many it has."""
-
     held: int
     limit: int
 
@@ -167,8 +152,6 @@ class _Waiter(NamedTuple):
 
 
 class _Moved(NamedTuple):
-    """The tasks that have changed their lane."""
-
     tasks: list[Opened]
     is_complete: bool  # False if a locked task was skipped
 
@@ -180,7 +163,6 @@ def _lock_key(tx: Tx, resource_ref: int) -> _KeyRow:
 
 
 def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow | None:
-    """Locks the key and returns how many permits are held and how many it has."""
     query = (
         "SELECT held, (SELECT resource_limit FROM orbit_namespace n WHERE n.namespace_id = k.namespace_id)"
         " FROM orbit_resource_key k WHERE resource_ref = %s"
@@ -256,7 +238,6 @@ def _first_waiters(tx: Tx, resource_ref: int, group: Group, count: int) -> list[
 
 
 def _allowed_by_fairness_keys(tx: Tx, queue_id: str, waiters: Sequence[_Waiter]) -> list[_Waiter]:
-    """Returns the waiters whose fairness keys allow them to run. Tasks without such a key need no query."""
     gates = key_gates.read(tx, queue_id, {waiter.fairness_key for waiter in waiters if waiter.fairness_key is not None})
     closed_keys = {key for key, gate in gates.items() if gate.closed_reason(tx.now_us) is not None}
     return [waiter for waiter in waiters if waiter.fairness_key not in closed_keys]
@@ -281,7 +262,6 @@ def _hide_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
 
 
 def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -> _Moved:
-    """Moves the tasks that can be locked without waiting to another lane."""
     if not task_ids:
         return _Moved([], is_complete=True)
     rows = tx.rows(

@@ -1,18 +1,6 @@
-"""Applies one action to a fixed selection of tasks, in batches, with a result for each task.
+"""Stores the selection of a bulk operation, and applies its action in batches, with a result for each task.
 
-An operator can select more tasks than one request could handle, so the work runs in the background:
-
-1. `confirm` stores the selection. The form has a key, so submitting it twice creates one operation and one audit entry.
-2. A periodic job (`bulk_runner.py`) calls `run` again and again, each time for a short *step*. `run` applies the action
-   to the tasks that have no result yet, and stores their results batch by batch.
-3. The admin site reads `get` and `results_of`, and can `stop` and `resume` the operation.
-
-`bulk_actions.py` applies the action. A task whose revision has changed since it was selected is skipped, except by a
-cancellation.
-
-A large selection is stored in several rows, called *parts*, so that storing a batch never rewrites all results. The
-first part gives the operation its ID. It also has the time of the next step, `run_at`, which is NULL once the operation
-is stopped or complete.
+A task whose revision has changed since it was selected is skipped, except by a cancellation.
 """
 
 import json
@@ -194,7 +182,6 @@ def _operator_columns(operator: Operator) -> dict[str, str | None]:
 
 
 def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
-    """Stores the selection in rows of up to `PART_MAX` tasks, and returns the ID of the first."""
     now, part_ids = to_datetime(tx.now_us), []
     for number, start in enumerate(range(0, len(items), PART_MAX)):
         selection = items[start : start + PART_MAX]
@@ -238,7 +225,6 @@ def resume(operator: Operator, bulk_id: str) -> None:
 
 
 def columns_of(task_ids: Sequence[str], *columns: str | Expression) -> Iterator[tuple[Any, ...]]:
-    """Reads the tasks that still exist, 500 per statement."""
     for start in range(0, len(task_ids), 500):
         yield from with_ids(Task, task_ids[start : start + 500]).values_list(*columns)
 
@@ -293,8 +279,7 @@ def results_of(
 def run(operator: Operator, bulk_id: str, *, is_over: IsOver) -> Progress:
     """Applies the action to the remaining tasks, in order, until `is_over`. Raises the same errors as `get`.
 
-    `is_over()` says that the step's time is used up. A rejection is stored as the result of its task. If the database
-    is unavailable, the run stops, and the next run tries that task again.
+    A rejection is stored as the result of its task. If the database is unavailable, the run stops.
     """
     progress = get(operator, bulk_id)
     form_key = progress.operation.form_key
@@ -314,9 +299,8 @@ def run(operator: Operator, bulk_id: str, *, is_over: IsOver) -> Progress:
 def _make_first_pass(progress: Progress, actor: Actor, is_over: IsOver) -> bool:
     """Continues the first pass of a cancellation, and returns whether that pass is complete.
 
-    Canceling one task can let another start, such as the next task of a sequence. That other task may be selected too,
-    and must not start. So the first pass leaves out the tasks whose end would let another start. They get no result
-    yet, and `run` cancels them afterwards, as the second pass.
+    Canceling one task can let another selected one start, such as the next of a sequence. So the first pass leaves out
+    the tasks whose end would let another start, and `run` cancels them afterwards.
     """
     for part in progress.parts:
         if part.first_pass == part.selected:
@@ -324,7 +308,6 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: IsOver) -> bool:
         position = part.first_pass  # how many of the part's tasks the first pass has handled
         for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
             results, cancellations = _apply(part, namespace_id, items, actor, is_over, is_final=False)
-            # The batch can stop early. `leading` returns the tasks before the first one that it has not handled.
             handled = len(cancellations.leading([item.task_id for item in items]))
             position += handled
             if cancellations.outcomes:
@@ -335,7 +318,6 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: IsOver) -> bool:
 
 
 def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str, list[_Item]]]:
-    """Yields (part, namespace ID, items) for the tasks that have no result."""
     for part in progress.parts:
         if part.done + part.refused == part.selected:
             continue
@@ -346,7 +328,6 @@ def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str,
 
 
 def _by_namespace(items: Iterable[_Item]) -> list[_Item]:
-    """Sorts by namespace. The order within each stays the same."""
     return sorted(items, key=lambda item: item.namespace_id)
 
 
@@ -401,11 +382,7 @@ def _stored(part: BulkOperation, result: bulk_actions.Result) -> Result:
 
 
 def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pass: int = 0) -> None:
-    """Adds a batch's results to a part. The first result of a task is kept, so that two concurrent runs agree.
-
-    `descendants` is the number that the batch has canceled, and `first_pass` the position that a first pass has
-    reached.
-    """
+    """Adds a batch's results to a part. The first result of a task is kept, so that two concurrent runs agree."""
 
     def run(tx: Tx) -> None:
         row = BulkOperation.objects.filter(pk=part_id)

@@ -1,8 +1,6 @@
 """Runs bulk operations in short steps, taking turns among them.
 
-An operation's `run_at` is the time of its next step, and is NULL once it is stopped or complete.
-
-A server leases an operation for one step by moving that time ahead. If the server dies, another continues when the
+A server leases an operation for one step by moving its `run_at` ahead. If the server dies, another continues when the
 lease ends. At the end of its step, the server updates the row only if the column still has the time that it set. So a
 step never undoes a stop or another server's lease.
 """

@@ -11,10 +11,7 @@ from tasks_app.domain.operators.rights import Operator, Right
 def record_task_export(
     operator: Operator, *, file_format: str, with_payloads: bool, filters: Mapping[str, str]
 ) -> None:
-    """Checks the operator's permissions, and writes the export's audit entry. Raises PermissionDenied.
-
-    Call this before reading any task, so that an interrupted export is recorded too.
-    """
+    """Raises PermissionDenied. Call this before reading any task, so that an interrupted export is recorded too."""
     operator.require(Right.EXPORT_TASKS)
     if with_payloads:
         operator.require(Right.READ_PAYLOAD)

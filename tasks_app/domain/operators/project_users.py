@@ -1,4 +1,4 @@
-"""Makes operators of the users that a trusted Django project vouches for. They have no account on the server."""
+"""Makes operators of the users that a trusted Django project vouches for."""
 
 import hashlib
 from typing import Final
@@ -21,8 +21,7 @@ _SERVER_RIGHTS: Final = frozenset({Right.CREATE_TENANTS.value, Right.SET_APPLICA
 def admit(application_name: str, login: Login) -> Operator:
     """Returns the operator for one request, whose `login` the project has vouched for. Raises LoginRefused.
 
-    A running bulk operation stores the role of the user who runs it. The server learns of a changed role only from the
-    user's requests, so this function also updates the role in those operations.
+    It also updates the role in the user's running bulk operations, because the server learns of a change only here.
     """
     application_id = Application.objects.filter(name=application_name).values_list("pk", flat=True).first()
     if application_id is None:
@@ -35,10 +34,7 @@ def admit(application_name: str, login: Login) -> Operator:
 
 
 def project_operator(name: str, role: str, application_id: str) -> Operator:
-    """Returns an operator with this role who is restricted to one application.
-
-    A role has the permissions of the group with its name, except those that concern the whole server.
-    """
+    """A role has the permissions of the group with its name, except those that concern the whole server."""
     granted = Permission.objects.filter(group__name=role, content_type__app_label__in=_ORBIT_APPS).order_by()
     names = granted.exclude(content_type__model__in=_SERVER_MODELS).values_list("content_type__app_label", "codename")
     rights = frozenset(f"{app}.{codename}" for app, codename in names) - _SERVER_RIGHTS

@@ -1,8 +1,6 @@
-"""Defines operators (users of the admin site), their permissions, and the operations that only they can perform.
+"""Defines operators, their permissions, and the operations that only they can perform.
 
-An operator has no credential: permissions come from their groups. `allowed` checks a permission and returns the
-principal that domain functions require, so a page cannot omit the check. Each action calls the same function as the API
-and writes the same audit entry, with the user's name.
+`allowed` checks a permission and returns the principal that domain functions require, so a page cannot omit the check.
 """
 
 from collections.abc import Mapping
@@ -146,8 +144,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
         )
 
     def run(tx: Tx) -> None:
-        # A limit needs exact counts, so this merges the servers' count parts. It also locks the queues and the
-        # application.
+        # A limit needs exact counts. This also locks the queues and the application.
         count_parts.close_application(tx, seen.pk)
         current = Application.objects.get(pk=seen.pk)
         if any(getattr(current, name) != getattr(seen, name) for name in APPLICATION_QUOTAS):

@@ -69,5 +69,4 @@ def _end_sessions(user: Any) -> None:
 
 
 def _delete_devices(user: Any) -> bool:
-    """Deletes the user's authenticator and spare codes, and returns whether there were any."""
     return bool(sum(kind.objects.filter(user=user).delete()[0] for kind in (TOTPDevice, StaticDevice)))

@@ -1,9 +1,6 @@
 """Lets an operator add applications, namespaces and queues, and change the limits of a namespace.
 
 Names are unique, so a form that is submitted twice creates one object: the second call raises AlreadyExists.
-
-`allowed` checks a right and the access to a namespace, and returns a principal for that namespace. `run_creating` runs
-a transaction, and repeats it if another process inserts the same name first.
 """
 
 from collections.abc import Mapping
@@ -53,10 +50,7 @@ def add_namespace(operator: Operator, application_id: str, name: str, settings: 
 
 
 def add_queue(operator: Operator, namespace: Namespace, settings: QueueSettings) -> Queue:
-    """Creates a queue.
-
-    Raises PermissionDenied, NotFound for another tenant's namespace, and the errors of `queues.create`.
-    """
+    """Raises PermissionDenied, NotFound for another tenant's namespace, and the errors of `queues.create`."""
     return queues.create(allowed(operator, Right.CREATE_QUEUE, namespace), settings, actor=operator.actor)
 
 
@@ -68,10 +62,7 @@ def change_namespace_limits(operator: Operator, namespace: Namespace, changes: M
 
 
 def _require_unrestricted(operator: Operator, right: Right) -> None:
-    """Raises PermissionDenied unless the operator has the right and is not restricted to some applications.
-
-    The limits on plans and queues apply per namespace, so a tenant could evade them by adding namespaces.
-    """
+    """The limits on plans and queues apply per namespace, so a tenant could evade them by adding namespaces."""
     operator.require(right)
     if operator.application_ids is not None:
         raise PermissionDenied("you do not have permission for this action")

@@ -1,8 +1,4 @@
-"""Parses and validates the definition of a plan: its schedule, its rules and the task that it submits.
-
-As with submissions, `read_definition` checks the structure (fields and JSON types), and `check_definition` checks the
-values.
-"""
+"""Parses the structure of a plan's definition, and validates its values."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -93,9 +89,9 @@ class PlanDefinition:
     cron: str | None
     timezone: str | None
     interval_ms: int | None
-    misfire: str  # what happens to fire times that are processed late
+    misfire: str
     catch_up_limit: int | None
-    overlap: str  # what happens to a fire time while an earlier task is unfinished
+    overlap: str
     task: SubmitRequest
 
     def has_schedule_of(self, other: Self) -> bool:
@@ -170,8 +166,7 @@ def check_definition(definition: PlanDefinition, policy: Policy) -> None:
     """Raises InvalidArgument or PayloadTooLarge for values that a namespace of that policy does not allow."""
     rules = _Rules(misfire=definition.misfire, catch_up_limit=definition.catch_up_limit, overlap=definition.overlap)
     faults = [*_schedule_faults(definition), *value_faults(rules, definition.path)]
-    # `semantic_fault` checks the task's values, and `time_fault` its delay and expiry. In a plan, those two count from
-    # the task's acceptance, so it does not matter when that is.
+    # In a plan, the delay and the expiry count from the task's acceptance, so it does not matter when that is.
     accepted_at = 0
     fault = error_of(faults) or semantic_fault(definition.task, policy) or time_fault(definition.task, accepted_at)
     if fault:

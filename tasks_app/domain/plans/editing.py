@@ -1,10 +1,6 @@
-"""Replaces the definition of a plan (a schedule) in one step, for the admin site's form or by the plan's name.
+"""Replaces the definition of a plan in one step, for the admin site's form or by the plan's name.
 
-Only a plan that was set at run time can be edited. If a program declares the plan in code, that program is the plan's
-`source`, and its workers would undo the edit. Once the program no longer declares it, the plan is marked `removed`, and
-`set_by_name` can take it over.
-
-Before an edit, the fire times that are already due submit their tasks, so that they still use the old definition.
+A plan that is declared in code cannot be edited, because its workers would undo the edit.
 """
 
 import json
@@ -26,8 +22,7 @@ _DECLARED = "the plan is declared in code; change it there and deploy"
 def edit(principal: Principal, plan_id: str, definition: PlanDefinition, *, revision: int, actor: Actor) -> Plan:
     """Stores the definition as a version and activates it, in one transaction. Does nothing if it is active already.
 
-    Raises what `plans.add_version` raises, RevisionConflict, and FailedPrecondition for a plan that is declared in
-    code: its workers would undo the change within seconds.
+    Raises what `plans.add_version` raises, RevisionConflict, and FailedPrecondition for a plan declared in code.
     """
 
     def run(tx: Tx) -> Plan:
@@ -93,10 +88,7 @@ def id_of(principal: Principal, name: str) -> str | None:
 
 
 def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
-    """Returns the IDs of the plans with this name.
-
-    A plan that was set at run time is renamed along with its task. With `renamed`, this also finds it by a former name.
-    """
+    """Returns the IDs of the plans with this name, and with `renamed`, of run-time plans that had it formerly."""
     plan_id = id_of(principal, name)
     plan_ids = [plan_id] if plan_id else []
     if renamed:
@@ -127,7 +119,6 @@ def replace_definition(
     """
     has_other_own_options = own_options is not None and own_options != plan.own_options
     if plan.removed or before is None or before.raw != definition.raw or has_other_own_options:
-        # `switch_definition` stores the version and returns the plan's new columns. `write` saves and audits them.
         changes = plans.switch_definition(tx, plan, before, definition, own_options=own_options)
         changes |= {"source": None, "removed": False}
         data = {"version": changes["active_version"], "previous_version": plan.active_version}

@@ -1,17 +1,10 @@
-"""Submits the tasks of plans (schedules), when they are due or on request. Each such submission is a *firing*.
-
-Every server calls `fire_due` periodically. For each due plan, `_fire` works out the fire times that have passed,
-submits a task for each, and stores the next fire time. `trigger` fires a plan on request.
+"""Submits the tasks of plans, when they are due or on request.
 
 Several servers may fire the same plan at once, so a firing has the idempotency key `{plan_id}:{fire time in UTC}`, and
 only one task is created. The transaction that accepts the task also locks the plan, and checks that the fire time is
 still due. It is not if the plan was paused, switched to another version or advanced by another server.
 
-A fire time that creates no task is recorded under the same lock, together with the next fire time. It is:
-
-- *missed* if it is late, and the plan's misfire rule drops it;
-- *skipped* if an earlier task is unfinished, and the overlap rule or a unique key forbids another;
-- *refused* if the submission fails.
+A fire time that creates no task is recorded under the same lock, together with the next fire time.
 """
 
 import hashlib
@@ -50,7 +43,7 @@ PLANS_PER_PASS: Final = 50
 TURN_SECONDS: Final = 0.1  # after this time, plans that have become due in the meantime get a turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
 _TRIES_MAX: Final = 5  # of a manual trigger whose plan keeps changing
-_failing: FailureBackoff[str] = FailureBackoff("plan")  # logs failing plans, and says which to skip for now
+_failing: FailureBackoff[str] = FailureBackoff("plan")
 
 
 class _Superseded(Exception):
@@ -63,8 +56,6 @@ class _Overlapping(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _DuePlan:
-    """A snapshot of a plan whose next fire time is due."""
-
     plan_id: str
     namespace_id: str
     version: int
@@ -72,28 +63,20 @@ class _DuePlan:
     next_fire_at: int
     definition: PlanDefinition
     now_us: int
-    # The initial fencing token of the plan's tasks. A recovery from a backup sets a high one, which marks them as
-    # tasks that may have run before.
+    # Set by a recovery from a backup, to mark the plan's tasks as ones that may have run before.
     restored_at: int = 0
 
 
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
-    """Fires due plans, round robin by application and most overdue first. Safe to run on several nodes concurrently.
+    """Fires up to `limit` due plans, round robin by application. Unless it returns 0, call it again at once.
 
-    Returns the number of plans fired: at most `limit`, and fewer if firing is slow. If it is not 0, call again
-    immediately.
-
-    `load` says which applications are flooding this server with requests. If such an application has plans that fire
-    more than once a minute, they are *throttled*. A throttled plan fires only if it is the application's most overdue
-    plan. Even then it is not counted, so that it does not make the caller call again at once.
-
-    A failing plan does not block the others: it is logged, not counted, and retried, with a delay after repeated
-    failures.
+    If an application floods this server, its plans that fire more than once a minute are *throttled*: only the most
+    overdue one fires, and it is not counted. A failing plan is logged and retried later, and blocks no others.
     """
     fired_count = 0
     end = time.monotonic() + TURN_SECONDS
-    flooding = load.flooding  # the IDs of the applications that flood this server
-    excluded_plans = _failing.skipped()  # the plans to leave out: those that keep failing, and those tried in this call
+    flooding = load.flooding
+    excluded_plans = _failing.skipped()  # Those that are tried in this call are added.
     stuck_namespaces: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired_count < limit:
         now, rows = _next_due(excluded_plans, limit - fired_count, load)
@@ -146,10 +129,7 @@ def fire_plan(plan_id: str) -> None:
 
 
 def fire_after_restore(plan: Plan, definition: PlanDefinition, *, until: int, restored_at: int) -> None:
-    """Fires the times that were due by `until`, for a recovery from a backup. Raises Unavailable.
-
-    The tasks get `restored_at`, which marks them as tasks that may have run before the restore.
-    """
+    """Fires the times that were due by `until`, as tasks that may have run before a restore. Raises Unavailable."""
     overdue = Plan.objects.filter(pk=plan.pk, active_version=plan.active_version, next_fire_at__lte=until)
     while (next_fire_at := overdue.values_list("next_fire_at", flat=True).first()) is not None:
         times = from_datetime(plan.activated_at), from_datetime(next_fire_at)
@@ -164,11 +144,7 @@ def _is_frequent(definition: str) -> bool:
 
 
 def _next_due(excluded: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
-    """Returns the current time, and a row for each of up to `limit` due plans that are not `excluded`.
-
-    A row begins with the plan's rank within its application, which is 1 for the most overdue plan. The rows are sorted
-    by rank, so every application's first plan comes before any application's second.
-    """
+    """Returns the current time and the due plans, sorted by their rank in their application (1: the most overdue)."""
     exclusion = f" AND p.plan_id NOT IN ({dialect.placeholders(excluded)})" if excluded else ""
     with reading() as tx:
         if not tx.has_due("orbit_plan", "next_fire_at"):
@@ -207,9 +183,7 @@ class _NotFired:
 def _fire(plan: _DuePlan, *, seconds: float) -> None:
     """Submits a task for each of the plan's due times, and stores the next fire time.
 
-    Usually one time is due, and the task's transaction also stores the next fire time. Otherwise each task gets its own
-    transaction, and a last one advances the plan. After `seconds`, the times that can be caught up later are left for
-    the plan's next turn.
+    After `seconds`, the times that can be caught up later are left for the plan's next turn.
     """
     with reading() as tx:
         if tx.row("SELECT next_fire_at FROM orbit_plan WHERE plan_id = %s", [plan.plan_id]) != (plan.next_fire_at,):
@@ -217,8 +191,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     timing = plan.definition.timing()
     due_times = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
-    # A time that is left for later becomes late, and most misfire rules would then drop it. Only CATCH_UP still fires
-    # the newest `catch_up_limit` times, so that many times at the end of `found.fire` can wait.
+    # A time that is left for later becomes late. Only CATCH_UP still fires the newest of those, so only they can wait.
     deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
     is_only_one = len(due_times.fire) == 1 and not due_times.missed
@@ -241,12 +214,9 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
-    """Submits the task for the fire time `at`.
+    """Submits the task for the fire time `at`. Returns None if the task already existed.
 
-    `then` is given if this is the plan's only due time. The task's transaction then also advances the plan to
-    `then.next_fire_at`.
-
-    Returns the new task, `_NotFired` if the firing was skipped or refused, or None if the task already existed. Raises
+    `then` is given if this is the plan's only due time, and the task's transaction then also advances the plan. Raises
     _Superseded, or Unavailable if the outcome is unknown.
     """
     request = plan.definition.task

@@ -1,15 +1,7 @@
-"""Moves the plans (schedules) that were set at run time to their task's current name and queue.
+"""Moves the plans that were set at run time to their task's current name and queue, after a deploy has changed those.
 
-A deploy may rename a task or change its queue. The plans that are declared in code change with the deploy, but a plan
-that was set at run time would keep submitting to the old name or queue. So `syncing.py` calls `follow_tasks` whenever a
-worker declares its tasks.
-
-A plan that was set at run time has no `source`, and is named `<handler>:<schedule>`. If `shop.send` is renamed to
-`mail.send`, for example, the plan `shop.send:daily` becomes `mail.send:daily`. It keeps its ID, its pause and its fire
-times.
-
-The changes are known from a `History`, which maps each name that a task has had to a `Past`. `past.handler` is the
-task's current name, and `past.queues` are the queues that it has been declared with, including the current one.
+Such a plan is named `<handler>:<schedule>`. If `shop.send` is renamed to `mail.send`, the plan `shop.send:daily`
+becomes `mail.send:daily`. It keeps its ID, its pause and its fire times.
 """
 
 import json
@@ -33,10 +25,7 @@ MOVES_MAX: Final = 250  # in one sync, which holds the namespace's lock; the nex
 
 
 def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[DeclaredTask], history: History) -> list[str]:
-    """Updates the plans whose tasks have another name or queue now.
-
-    Returns the names of the plans that have changed. The caller holds the lock on the namespace's row.
-    """
+    """Returns the names of the plans that it has moved. The caller holds the lock on the namespace's row."""
     changed = {}
     for name, past in history.items():
         is_former_name = past.handler != name
@@ -67,15 +56,13 @@ def _outdated(
     for name, past in changed.items():
         if name.partition(":")[0] not in prefixes:
             continue
-        # The task's current queue, or None if it declares none that the caller may use. Only a plan in one of the
-        # task's own former queues moves there. A plan that was given another queue stays in it.
+        # Only a plan in one of the task's own former queues moves. A plan that was given another queue stays in it.
         current_queue_id = queue_ids.get(queue_of[past.handler] or "")
         new_queues = {
             queue_ids[queue]: current_queue_id for queue in past.queues if queue in queue_ids and current_queue_id
         }
         candidates = active.filter(name__startswith=f"{name}:")
-        # If the task has kept its name, the plans in its current queue need no move. Excluding them in the query
-        # spares every later sync from parsing them.
+        # Excluding the plans that need no move in the query spares every later sync from parsing them.
         if past.handler == name:
             candidates = candidates.exclude(text__contains=f'"queue_id":"{current_queue_id}"')
         for plan_id, plan_name, text in candidates.order_by("name").values_list("plan_id", "name", "text"):
@@ -102,9 +89,8 @@ def _usable_queue_ids(caller: Principal) -> dict[str, str]:
 def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, definition: PlanDefinition) -> str:
     """Gives the plan its new name and definition, and returns the name that it has then.
 
-    Another plan, the *namesake*, may have the new name already. If the namesake runs the same task, this plan is merged
-    into it and deleted. Otherwise, or if the new name is too long, this plan keeps its old name, and gets only the new
-    definition.
+    If another plan of the same task has the new name, this plan is merged into it and deleted. If a plan of another
+    task has it, or it is too long, this plan keeps its old name.
     """
     plan, before = plans.find(caller, plan_id, lock=True)
     others = Plan.objects.filter(namespace_id=caller.namespace_id).exclude(pk=plan_id)
@@ -117,7 +103,6 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
             editing.replace_definition(tx, actor, namesake, namesake_definition, definition, plan.own_options)
         plans.mark_deleted(tx, actor, plan, reason=f"replaced by {name}")
         return name
-    # `switch_definition` stores the version and returns the plan's new columns. `write` saves and audits them.
     changes = plans.switch_definition(tx, plan, before, definition, own_options=plan.own_options)
     if namesake is None and len(name) <= NAME_LENGTH_MAX:
         changes["name"] = name
@@ -127,10 +112,7 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
 
 
 def _replaceable_definition(caller: Principal, plan: Plan, definition: PlanDefinition) -> PlanDefinition | None:
-    """Returns the plan's active definition if it runs the same handler and the caller may replace it, or else None.
-
-    The caller may not if the plan is declared in code, or its queue is outside the caller's scope.
-    """
+    """Returns the plan's active definition if it runs the same handler and the caller may replace it, or else None."""
     active = plans.active_definition(plan)
     is_declared_in_code = plan.source is not None and not plan.removed
     if active is None or is_declared_in_code:
@@ -141,6 +123,5 @@ def _replaceable_definition(caller: Principal, plan: Plan, definition: PlanDefin
 
 
 def _redirected(definition: PlanDefinition, handler: str, queue_id: str) -> PlanDefinition:
-    """Returns the definition with another handler and queue."""
     members = {"handler": json.dumps(handler, ensure_ascii=False), "queue_id": json.dumps(queue_id)}
     return with_task_members(definition, members)

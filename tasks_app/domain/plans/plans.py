@@ -1,14 +1,7 @@
 """Creates plans, adds versions, activates, pauses and reads them. `firing.py` submits their tasks.
 
-A *plan* is a schedule. Its definition, which says when to submit which task, is stored as a version that never changes.
-To change a plan is to add a version and activate it. Everything that decides whether and what a plan fires locks the
-plan's row.
-
-A plan is either set at run time or declared in a program's code. That program is then the plan's `source`, and its
-workers keep the plan up to date with *syncs* (`syncing.py`). Once the source no longer declares the plan, the plan is
-marked `removed`, and stops firing.
-
-A credential may be restricted to some queues, its `queue_scope`. It then sees only the plans that submit to them.
+Everything that decides whether and what a plan fires locks the plan's row. A credential that is restricted to some
+queues sees only the plans that submit to them.
 """
 
 import contextlib
@@ -59,8 +52,6 @@ class Block:
 
 @dataclass(frozen=True, slots=True)
 class PlanView:
-    """A plan as it is shown."""
-
     plan: Plan
     definition: str | None  # JSON text of the active version; None if it cannot be read
     next_fire_times: tuple[int, ...]
@@ -369,7 +360,6 @@ def require_not_deleted(plan: Plan) -> None:
 
 
 def active_definition(plan: Plan) -> PlanDefinition | None:
-    """Returns the definition of the active version, or None if it cannot be read."""
     return _definition(plan.plan_id, plan.active_version)
 
 
@@ -395,7 +385,6 @@ def _readable(definition: PlanDefinition | None) -> PlanDefinition:
 
 
 def _in_scope(principal: Principal, definition: PlanDefinition | None) -> bool:
-    """Whether the definition's queue is in scope. An unreadable definition requires an unrestricted credential."""
     return principal.queue_scope is None or (definition is not None and principal.in_scope(definition.task.queue_id))
 
 
@@ -441,11 +430,8 @@ def _page(
 ) -> tuple[list[_View], _Position | None]:
     """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).
 
-    `read` turns a row into the page's item, or returns None to leave it out.
-
-    Each row has a `definition`, which can be large: 200 definitions of 256 KiB would be 50 MiB for one request. A row
-    that is left out costs as much to read. A page therefore ends once it has read `PLAN_PAGE_BYTES_MAX` bytes or
-    `PLAN_PAGE_ROWS_MAX` rows, even if it is still empty.
+    `read` turns a row into the page's item, or returns None to leave it out. Definitions can be large, so a page ends
+    once it has read `PLAN_PAGE_BYTES_MAX` bytes or `PLAN_PAGE_ROWS_MAX` rows, even if it is still empty.
     """
     items: list[_View] = []
     bytes_read = rows_read = 0

@@ -1,4 +1,4 @@
-"""Gives the plans (schedules) that were set at run time the options that their tasks have in the current code.
+"""Gives the plans that were set at run time the options that their tasks have in the current code.
 
 An option can be a function of the plan's arguments, so only a worker can compute it. A sync therefore hands a worker
 some plans (`to_refresh`), and the worker's next sync brings their options (`refresh`). The newest worker of a source

@@ -1,10 +1,7 @@
 """Lets a plan that was renamed in code keep its pause and its fire times.
 
-A rename creates a new plan, which lists the former name as an alias and inherits from the former plan. The former
-plan's row stays, because the project may deploy its old code again (a *rollback*), which knows only the former name.
-
-A plan's `source` is the program that declares it in code. The plan is `removed`, and stops firing, once that program no
-longer declares it. `syncing.py` calls these functions when a worker declares its plans.
+A rename creates a new plan, which inherits from the former one. The former plan's row stays, because the code of a
+rollback knows only the former name.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,10 +16,7 @@ Aliases = Mapping[str, Sequence[str]]  # the name of a plan -> its former names
 
 
 def predecessor(former: Iterable[Plan]) -> Plan | None:
-    """Chooses the plan to inherit from, among those with a former name.
-
-    Prefers a plan that is still in use, then a paused one.
-    """
+    """Chooses the plan to inherit from: preferably one that is still in use, and then a paused one."""
     return min(former, key=lambda plan: (plan.removed, not plan.paused, plan.name), default=None)
 
 

@@ -5,8 +5,7 @@ Cron expressions (see `tasks_app.shared.cron`) are evaluated in a time zone:
 - A local time that occurs twice (clocks go back) fires once, at the first occurrence.
 - If the minute or hour field begins with `*`, every instant whose local time matches fires.
 
-A plan has versions, each with a schedule. The `anchor` is the time at which a version was activated. Intervals are
-measured from the anchor, and the first firing is one interval after it. Times are integer microseconds.
+Intervals are measured from the anchor, and the first firing is one interval after it.
 """
 
 import itertools
@@ -42,7 +41,7 @@ class Overlap(StrEnum):
 
 
 class BadSchedule(ValueError):
-    """The schedule is invalid; the message says why."""
+    """The schedule is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +133,6 @@ Schedule = Cron | Interval
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The schedule of a version and its rules."""
-
     schedule: Schedule
     misfire: Misfire
     overlap: Overlap
@@ -172,9 +169,8 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
     missed_count = max(0, len(misfires) - misfires_to_fire)
     missed, fire = tuple(misfires[:missed_count]), (*misfires[missed_count:], *on_time)
     if following is not None and following <= now_us:
-        # More fire times have passed than one call processes. Every rule keeps only the newest late times. So the times
-        # in `missed` stay missed, but those in `fire` may not be the newest after all. Nothing fires yet, and the next
-        # call looks at the times in `fire` again, together with the later ones.
+        # More fire times have passed than one call processes, so those in `fire` may not be the newest late ones.
+        # Nothing fires yet, and the next call looks at them again, together with the later ones.
         return Due((), missed, fire[0] if fire else following)
     return Due(fire, missed, following)
 

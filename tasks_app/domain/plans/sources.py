@@ -1,7 +1,7 @@
 """Decides which set of plans of a source is in effect: the newest one that a running worker declares.
 
-A source is a program that declares its plans in code. During a deploy, its workers declare different sets. A set's age
-is the order in which Orbit first saw it, so restarting a worker with old code does not make its set newer.
+During a deploy, its workers declare different sets. A set's age is the order in which Orbit first saw it, so restarting
+a worker with old code does not make its set newer.
 
 The caller holds the lock on the namespace's row.
 """
@@ -60,7 +60,6 @@ def is_running(tx: Tx, namespace_id: str, source: str) -> bool:
 
 
 def _make_room(tx: Tx, namespace_id: str) -> None:
-    """Deletes the workers that have expired. Raises FailedPrecondition if there is still no room for another."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
     workers.filter(expires_at__lte=to_datetime(tx.now_us)).delete()
     if (count := workers.count()) >= WORKERS_MAX:

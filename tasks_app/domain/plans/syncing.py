@@ -1,16 +1,4 @@
-"""Makes the stored plans (schedules) of a program equal to those that its code declares, in one transaction.
-
-Such a program is the *source* of its plans. Each of its workers periodically sends the whole *set* of plans and tasks
-that its code declares, and `sync` handles that request:
-
-1. It validates the set.
-2. During a deploy, workers with different code send different sets. `sources.py` decides whether this one is in effect.
-3. It creates and updates plans to match the set. A plan that the set lacks is marked `removed`: it stops firing, but
-   keeps its row.
-4. It deals with renames. The code lists the former names of a plan or task as its *aliases* (`renames.py`,
-   `following.py`).
-5. It updates the options of the plans that were set at run time (`refreshing.py`).
-"""
+"""Makes the stored plans of a source equal to those that its code declares, in one transaction."""
 
 import hashlib
 import json
@@ -101,14 +89,11 @@ def sync(
         one_per_queue = {definition.task.queue_id: definition for definition in definitions.values()}
         for definition in one_per_queue.values():
             plans.require_queue(caller, definition)
-        # This records the worker's set, and returns False if a running worker declares a newer one.
         if not sources.declare(tx, caller.namespace_id, source, worker_id, digest):
             return Synced(in_effect=False)
         synced = _apply(tx, caller, actor, source, definitions, aliases, max_plans=max_plans, fire_first=fire_first)
-        # Copy each plan's pause to its former names, so that a rollback to the old code keeps the pause.
         renames.prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
         if tasks:
-            # Plans that were created at run time follow their task if the code has renamed it or changed its queue.
             history = task_history.record(caller.namespace_id, source, digest, tasks)
             synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
         if options_digest is not None and sources.is_newest_worker(tx, caller.namespace_id, source, worker_id):
@@ -139,7 +124,6 @@ def withdraw(principal: Principal, worker_id: str) -> Synced:
 
 
 def _checked(caller: Principal, declared: Sequence[tuple[str, PlanDefinition]]) -> dict[str, PlanDefinition]:
-    """Validates the declared plans, and returns their definitions by name."""
     definitions: dict[str, PlanDefinition] = {}
     for index, (name, definition) in enumerate(declared):
         require_name(f"plans[{index}].name", name)
@@ -194,21 +178,15 @@ def _apply(
     max_plans: int | None,
     fire_first: bool,
 ) -> Synced:
-    """Removes, updates and creates plans so that the source has exactly those in `definitions`.
-
-    A plan that was renamed takes over the pause and fire times of its former name. With `fire_first`, this raises
-    _MustFireFirst instead if a plan that would change is due.
-    """
+    """Gives the source exactly these plans. With `fire_first`, raises _MustFireFirst if one to be changed is due."""
     difference = _compare(caller.namespace_id, source, definitions)
-    # Each value is the plan with its active definition.
     locked = {name: plans.find(caller, plan_id, lock=True) for name, plan_id in sorted(difference.plan_ids.items())}
     if fire_first:
         due = [plan.plan_id for plan, _ in locked.values() if plans.is_due(tx, plan)]
         if due:
             raise _MustFireFirst(due)
 
-    # For each name that is new to the source: the plan that it was renamed from, or None. These plans are read before
-    # the next loop removes them, which erases their fire times.
+    # The plans that were renamed are read before the next loop removes them, which erases their fire times.
     of_namespace = Plan.objects.filter(namespace_id=caller.namespace_id)
     predecessors = {
         name: renames.predecessor(of_namespace.filter(source=source, name__in=aliases.get(name, ())))
@@ -262,6 +240,5 @@ def _compare(namespace_id: str, source: str, definitions: Mapping[str, PlanDefin
 def _update(
     tx: Tx, actor: Actor, source: str, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition
 ) -> None:
-    """Activates the definition on a locked plan, which then belongs to the source."""
     changes = plans.switch_definition(tx, plan, before, definition) | {"source": source, "removed": False}
     plans.write(tx, actor, "plan.sync", plan, changes, data={"source": source, "version": changes["active_version"]})

@@ -1,13 +1,7 @@
-"""Remembers the names and queues that tasks have had, so that `following.py` can move schedules with their tasks.
+"""Remembers the names and queues that tasks have had, so that `following.py` can move plans with their tasks.
 
-A source is a program that declares tasks and plans in code, and a set is what one version of it declares
-(`sources.py`). Each source has one history, which is stored in the row of the set that took effect last.
-
-If a schedule's queue is one of its task's former queues, the schedule should move with the task. Otherwise somebody
-chose that queue on purpose.
-
-An alias is a former name that a task declares. After a rollback, the code uses that name again and knows nothing of
-the newer one, so only the stored aliases link the two.
+Each source has one history, which is stored in the row of the set that took effect last. Aliases are stored too,
+because after a rollback the code knows nothing of a task's newer name.
 """
 
 import json
@@ -39,8 +33,7 @@ History = Mapping[str, Past]  # by each current or former name of a task
 def record(namespace_id: str, source: str, digest: str, tasks: Sequence[DeclaredTask]) -> History:
     """Adds the tasks of the set in effect to the history, and returns it. `digest` identifies that set.
 
-    Only one set's row has the history, so it moves when another set takes effect. The caller holds the lock on the
-    namespace's row.
+    The caller holds the lock on the namespace's row.
     """
     sets = PlanSet.objects.filter(namespace_id=namespace_id, source=source)
     with_history = sets.exclude(tasks=None)

@@ -17,11 +17,8 @@ def has_lost(task_id: str) -> bool:
     """Returns whether a restore has lost this task: it is missing, and newer than every heartbeat and recovery.
 
     An older task proves nothing: it may have been pruned, or sent to the database that the project used before.
-
-    If a server's heartbeat is newer than the task, the database's history reaches past the task, so no restore cut it
-    off. If a recovery is newer, the loss has been handled.
     """
-    accepted_at = ids.time_of(task_id)  # An ID begins with its time of creation.
+    accepted_at = ids.time_of(task_id)
     return not (
         Task.objects.filter(pk=task_id).exists()
         or accepted_at <= cutoff_of(settings.ORBIT.retain_tasks_days)

@@ -1,14 +1,6 @@
 """Recovers the tasks that are in the backup, and that may have run or been replayed after it.
 
-The restored database shows each task as it was at the backup. Orbit has no record of the *lost period*, from then until
-`period.ended_at`, so a task that looks READY may in fact have run. `recover` finds such tasks, and gives each a `Fate`:
-
-- REPEATED if the task is safe to repeat. It will run again.
-- UNKNOWN if it is not, or if it has an *open* step: one that has begun and has no recorded outcome.
-- ENDED if it had ended without success before the backup. It stays so, but may have been replayed since.
-
-The recovery also marks each such task with its own time, `period.token` (`rules/restores.py`). That raises the fencing
-token, so every message from an attempt of the lost period is refused.
+A task with an *open* step, which has begun and has no recorded outcome, becomes UNKNOWN even if it is safe to repeat.
 """
 
 from collections import Counter
@@ -33,10 +25,7 @@ from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepS
 
 BATCH_TASKS: Final = 100
 # Selects the tasks in a range of IDs that lack the recovery's token, and have neither succeeded nor been replayed. A
-# SCHEDULED task is selected only if it may have started for one of these reasons:
-# - It became due in the lost period.
-# - It was waiting for a signal or for a child, which may have woken it.
-# - It was waiting behind other tasks of its sequence, which may have ended.
+# SCHEDULED task may have started only if it became due, or waited for a signal, a child or the tasks of its sequence.
 _AFFECTED: Final = (
     "SELECT t.task_id, t.state, t.retry_mode, t.steps FROM orbit_task t"
     " LEFT JOIN orbit_wait w ON w.task_id = t.task_id AND w.attempt = t.attempts"
@@ -70,18 +59,13 @@ def _fate(state: str, retry_mode: str, steps: int) -> Fate:
 
 
 def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
-    """Raises the tasks' fencing tokens, and makes those UNKNOWN whose fate requires it.
-
-    Of the others, running and reserved tasks become ready again, and the rest keep their states.
-    """
     rows = [row for row in lock(tx, fates).values() if row.fencing_token < token]
     ledger = Ledger(tx)
     for row in rows:
         ledger.note(row, changes={"fencing_token": token, "restored_at": token})  # The state does not change.
     ledger.flush(is_last=False)  # The counters wait for the last flush.
-    # An UNDONE step had no effect before the backup, but may have run again in the lost period. In a recovered task,
-    # `steps.py` guards against that only for a step that has never begun (`may_repeat_lost_step`). Clearing `begun_at`
-    # extends the guard to these steps.
+    # An UNDONE step may have run again in the lost period. `may_repeat_lost_step` guards only steps that have never
+    # begun, so clearing `begun_at` extends the guard to these.
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):

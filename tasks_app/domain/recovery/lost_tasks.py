@@ -1,19 +1,11 @@
 """Submits again the tasks that were accepted after a backup, from the entries in a project's outbox.
 
-The restored database does not know those tasks, but the outbox still has their calls. `missing` finds the entries of
-which Orbit has no record, and `recover` submits them. The outbox is never written to.
+The outbox is never written to. An entry that was sent has its task's ID, and the task gets that ID again. A *pending*
+entry has no ID, but may have been sent too: the outbox may come from the same backup, or its relay may have stopped
+before it recorded the receipt. So its task is recovered as well, and the relay later finds it by its idempotency key.
 
-Each task gets a `Fate`. It is NOT_DUE if the task cannot have run in the *lost period*, from the backup to
-`period.ended_at`. Otherwise it is REPEATED if the task is safe to repeat, and UNKNOWN if not. Tasks that may have run
-are marked with the recovery's fencing token, `period.token`.
-
-An entry that was sent has its task's ID, and the task gets that ID again. A *pending* entry has no ID, but may have
-been sent too: the outbox may come from the same backup, or its relay may have stopped before it recorded the receipt.
-So its task is recovered as well, and the relay later finds that task by its idempotency key.
-
-Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. All their entries
-have the same task ID. The creator can be recognized, because that ID ends with a *mark*: a few digits derived from the
-creator's idempotency key.
+Calls with the same unique key share one task: the first call *creates* it, and the others *join* it. The creator can be
+recognized, because the task's ID ends with a *mark*: a few digits derived from the creator's idempotency key.
 """
 
 from collections import Counter, defaultdict
@@ -87,11 +79,7 @@ def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entry]:
-    """Yields the entries that must be submitted again, among those that have no idempotency record.
-
-    These are the entries whose task is lost, and those that joined a unique task that still exists. For the latter,
-    only the record is lost.
-    """
+    """Yields the entries whose task is lost, and those that have lost only their record of joining a unique task."""
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
     # For each task that still exists: whether it is a unique task of this namespace, which other calls can join.
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
@@ -159,8 +147,7 @@ def _recover_batch(
 def _can_be_left_to_relay(entry: Entry, fate: Fate) -> bool:
     """Whether the entry is pending and its task cannot have run, so that the relay can send it as usual.
 
-    An entry of a sequence cannot wait for the relay. Later entries of the sequence that are recovered here would get
-    ahead of it.
+    An entry of a sequence cannot wait, because later entries that are recovered here would get ahead of it.
     """
     return fate is Fate.NOT_DUE and not entry.task_id and _parse_without_queue(entry).sequence_key is None
 
@@ -192,8 +179,7 @@ def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
     """Returns the pending entry, with a task ID if the entry turns out to have created a unique task.
 
     A relay may have sent the creator without recording its receipt. The entries that joined the task still have its ID.
-    `marked` are the entries whose task ID ends with the pending entry's mark. A mark can match by chance, so the
-    entries must also have the same unique key.
+    `marked` are the entries whose task ID ends with its mark. That can be chance, so the unique keys must match too.
     """
     for joined in marked:
         scope = _unique_scope(pending)
@@ -233,10 +219,7 @@ def _fate(period: LostPeriod, entry: Entry) -> Fate:
 
 
 def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPeriod, now_us: int) -> Submission:
-    """Returns the submission that recreates the entry's task.
-
-    It keeps the digest of the original request, so that a repeat of that request is a duplicate.
-    """
+    """Keeps the digest of the original request, so that a repeat of that request is a duplicate."""
     # The parent's attempt has ended.
     request = structs.replace(original.request, parent_task_id=None, parent_fencing_token=None, undo=False)
     if fate is Fate.UNKNOWN:

@@ -1,7 +1,4 @@
-"""Defines the lost period: the time between a backup and its restore, of which Orbit has no record.
-
-A *recovery* (`orbit_recover`) runs after the restore, and deals with the tasks that may have run in that period.
-"""
+"""Defines the lost period, and the fates that a recovery gives tasks."""
 
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -1,17 +1,7 @@
-"""Runs a recovery, which makes a database safe to use after it was restored from a backup.
-
-Orbit has no record of the *lost period* between the backup and the recovery, although tasks ran in it. `recover`:
-
-1. Marks the recovery as unfinished, so that servers start no transaction (`upkeep/copies.py`), and pauses all queues.
-2. Deals with the tasks that are in the backup (`kept_tasks.py`), with the schedules that have become due since
-   (`schedules.py`), and with the tasks that only a project's outbox knows (`lost_tasks.py`).
-3. Marks the recovery as finished.
+"""Runs a recovery. While it is unfinished, servers start no transaction (`upkeep/copies.py`).
 
 Each step skips what it has already done, so an interrupted recovery can be continued. The queues stay paused until
 `resume`, so that an operator can first repeat the cancellations and other changes that the restore has undone.
-
-The time at which a recovery started, `period.token`, identifies it. It also becomes the fencing token of the tasks that
-may have run.
 """
 
 import time
@@ -43,7 +33,7 @@ PAUSE_REASON: Final = "Restored from a backup. Resume with orbit_recover --resum
 
 @dataclass
 class Report:
-    """What one run did, or would do. A `Fate` is what the recovery does with one task or scheduled run."""
+    """What one run did, or would do."""
 
     kept: Counter[Fate] = field(default_factory=Counter)  # tasks in the backup
     scheduled: Counter[Fate] = field(default_factory=Counter)  # runs of schedules that have become due since
@@ -117,10 +107,7 @@ def _period(started_at: int, stopped_at: int | None) -> LostPeriod:
 
 
 def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
-    """Returns whether the database was restored again after that recovery.
-
-    A backup contains the record of every earlier recovery, so that record alone proves nothing.
-    """
+    """Whether the database was restored again after that recovery, whose record any later backup contains too."""
     # IDs begin with their time. A task from after that recovery can be missing only because of a later restore.
     first_id = ids.id_floor(recovered_at)
     return CopyGuard().is_copy() or any(entry.task_id > first_id for entry in lost)

@@ -1,9 +1,6 @@
 """Submits the scheduled runs that became due after a backup was made, as tasks that may already have run.
 
 The restored database has no record of those runs, so a server would treat them as missed, and could repeat them.
-
-A `Plan` is a schedule. The *lost period* is the time between the backup and its restore. A run's `Fate` is REPEATED if
-its task is safe to repeat, and otherwise UNKNOWN.
 """
 
 from collections import Counter
@@ -33,7 +30,6 @@ def recover(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[s
             failures.append(f"schedule {plan}: {error}")
             continue
         if not dry_run:
-            # The recovery's token marks the new tasks as ones that may already have run.
             firing.fire_after_restore(plan, definition, until=period.ended_at, restored_at=period.token)
     return fates, failures
 
@@ -44,7 +40,6 @@ def _due_runs(plan: Plan, definition: PlanDefinition, period: LostPeriod) -> lis
     anchor = from_datetime(plan.activated_at)
     runs = 0
     while next_at is not None and next_at <= period.ended_at:
-        # `found.fire` has the missed runs to submit. The misfire rule decides which those are.
         found = due(definition.timing(), anchor=anchor, next_fire_at=next_at, now_us=period.ended_at)
         runs += len(found.fire)
         next_at = found.next_fire_at

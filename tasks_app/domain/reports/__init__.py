@@ -1,1 +1,14 @@
-"""Read-only reports for the admin site and the API."""
+"""Reports for the admin site and the API. Only `throughput.py` writes.
+
+The *backlog* is the due tasks that no worker has claimed, whether READY or still SCHEDULED. A *group* is the READY
+tasks with one lane, handler and tier, which are one range of the claim index. A *long* queue has more than
+`statistics.LONG_QUEUE` tasks. A *hold* is a pause of a queue or fairness key that a snoozing task has asked for.
+
+*Tallies* are event counts. A *span* is the time that one row of them covers, and a *period* is what a report shows.
+
+The indexes have no column for the priority, so queries derive it from a task's *advantage*:
+
+    available_at - dispatch_at = (priority + tier) * AGED_STEP_SECONDS
+
+Under the policy STRICT, `tier` is the negated priority, and both sides are 0. Under AGED, `tier` is 0.
+"""

@@ -1,13 +1,6 @@
 """Finds what needs an operator's attention, and which queues have a backlog.
 
-Most functions check for one kind of problem, and return an `AttentionSummary` for the dashboard. The last two sections
-list the backlog of each queue, and group the dead letters.
-
-Counts are capped at `COUNTED_MAX`: beyond that the exact number does not matter, and a page must not count millions of
-rows.
-
-A *dead letter* is a FAILED task that was neither replayed nor dismissed. The column `Task.attention` is DEAD for those,
-UNKNOWN for tasks in that state, and otherwise NULL.
+Counts are capped at `COUNTED_MAX`, because a page must not count millions of rows.
 """
 
 from collections import Counter
@@ -74,9 +67,8 @@ def seconds_ago(seconds: int) -> int:
 def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
     """Counts the tasks of one `kind`, UNKNOWN or DEAD, from the index that has only those. Also finds the oldest.
 
-    A task's age counts from its last change. The index does not have that time: it is in the order of acceptance, which
-    can be days earlier. Reading thousands of rows would be slow, so the times are approximate. The oldest is taken from
-    the first `AGED_MAX` tasks of each namespace, and the newest ones from the last `AGED_MAX`.
+    The index is in the order of acceptance, not of the last change, so the times are approximate: they come from the
+    first and the last `AGED_MAX` tasks of each namespace.
     """
     count_by_application: Counter[str] = Counter()
     oldest: list[int] = []
@@ -118,10 +110,7 @@ dead_letters = partial(tasks_needing_attention, "DEAD")
 
 
 def full_queues(tenants: Tenants = None) -> AttentionSummary:
-    """Returns the queues that are at their limit of unfinished or running tasks.
-
-    `oldest_at` is None, because nothing records when a queue became full.
-    """
+    """Finds the queues at a limit. `oldest_at` is None, because nothing records when a queue became full."""
     full = filter_by_tenants(Queue.objects.filter(QUEUE_IS_FULL, deleted_at=None), "application_id", tenants)
     return replace(_summarize(full, "updated_at"), oldest_at=None)
 
@@ -136,13 +125,9 @@ def paused_functions(tenants: Tenants = None) -> AttentionSummary:
 
 
 def late(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the applications whose maintenance is late.
-
-    Maintenance runs every second. It is late if a task, deadline, lease or schedule has been due for `LATE_SECONDS`.
-    """
+    """Finds the applications with a task, deadline, lease or plan that has been due for `LATE_SECONDS`."""
     with reading() as tx:
         due_by = tx.now_us - LATE_SECONDS * US_PER_SECOND
-        # By application ID, the time at which its oldest overdue work was due.
         overdue_since = dict(due_by_application(tx, due_by))
     plans = Plan.objects.filter(next_fire_at__lte=due_by).values_list("namespace__application_id")
     for application_id, at in plans.annotate(Min("next_fire_at")):
@@ -165,10 +150,7 @@ def failing_webhooks(tenants: Tenants = None) -> AttentionSummary:
 
 
 def silent_nodes(tenants: Tenants = None) -> AttentionSummary:
-    """Finds the servers that have sent no heartbeat for `SILENT_NODE_SECONDS`, although they have not stopped.
-
-    `tenants` is ignored, because every server serves all tenants.
-    """
+    """Finds the servers without a recent heartbeat. `tenants` is ignored, because every server serves all tenants."""
     silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
     return _summarize(silent, "heartbeat_at", names=("node_id",))
 
@@ -233,7 +215,6 @@ def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[T
 
 
 def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
-    """Returns each queue that has due tasks, with its tiers. The queues are sorted by their full names."""
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
     with reading() as tx:
         with_tiers = [(queue, tiers_of(tx, queue)) for queue in loads_of(queues)]

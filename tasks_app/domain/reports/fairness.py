@@ -21,9 +21,7 @@ class Share:
 
 
 def shares(tenants: Tenants = None) -> list[Share]:
-    """Returns the tenants' shares, ordered by running tasks, most first."""
     applications = list(Application.objects.all())
-    # The first period is the last hour. Each line of the overview is one application, and `now` has its figures.
     hour = throughput.overview(PERIODS[0], by="application")
     figures = {line.identity: line.now for line in hour.lines}
     all_starts = hour.total.now.count_of(EventType.STARTED)

@@ -1,9 +1,6 @@
 """Sums the stored tallies for each task function: a handler of a namespace, with all its versions and queues.
 
 No task row is read, so the cost depends on the number of functions and not on the number of tasks.
-
-*Tallies* are event counts, stored per *span*: a minute, ten minutes or an hour, depending on the report's period. A
-`handler_ref` is the ID of one version of a handler.
 """
 
 from collections import defaultdict

@@ -1,8 +1,4 @@
-"""Finds the sequences that a failed task has halted, and counts the tasks that wait in them.
-
-The head of a sequence is its first task. If it fails, the tasks behind it wait until an operator acts. Each task in a
-sequence, including the head, has a `SequencePlace`.
-"""
+"""Finds the sequences that a failed head has halted, and counts the tasks that wait in them."""
 
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
@@ -25,7 +21,6 @@ class Halt(NamedTuple):
 
 
 def of_tenants(tenants: Tenants = None) -> QuerySet[TaskSequence]:
-    """Returns the halted sequences, oldest halt first."""
     halted = TaskSequence.objects.filter(halted_at__isnull=False).order_by("halted_at", "head_id")
     if tenants is not None:
         namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
@@ -42,7 +37,6 @@ def of_namespace(namespace_id: str, queue_scope: Collection[str] | None) -> Quer
 
 
 def of_head(field: str) -> Subquery:
-    """Returns an expression for a field of a sequence's first task."""
     return Subquery(Task.objects.filter(pk=OuterRef("head_id")).values(field))
 
 
@@ -61,7 +55,6 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
-    """Counts the waiting tasks of each sequence that is halted."""
     # The counts include the head's own place, which is subtracted below.
     counts = dict(_places([sequence.pk for sequence in sequences]).values_list("sequence_id").annotate(n=Count("*")))
     # A sequence that has ended since it was read has no places left, and so is missing from `counts`.

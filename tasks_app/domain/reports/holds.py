@@ -25,13 +25,8 @@ def held_keys(tenants: Tenants = None) -> AttentionSummary:
 
 
 def _summarize(held: QuerySet[Any], names: Sequence[str]) -> AttentionSummary:
-    """Counts and names the rows on hold, beginning with the one whose hold ends last.
-
-    `names` has the columns that make up a row's name, such as the application, namespace and queue in `FULL_NAME`. One
-    extra row is read, so that a count above COUNTED_MAX means "more than that".
-    """
+    """Names the rows by the columns in `names`, beginning with the one whose hold ends last."""
     found = list(held.order_by("-held_until").values_list("held_until", *names)[: COUNTED_MAX + 1])
-    # A filter on `held_until` accepts microseconds, but the ORM returns its values as datetimes.
     ends_at = from_datetime(found[0][0]) if found else None
-    # The second argument, `oldest_at`, is None because nothing records when a hold began.
+    # Nothing records when a hold began, so `oldest_at` is None.
     return AttentionSummary(len(found), None, tuple(" / ".join(parts) for _until, *parts in found), ends_at=ends_at)

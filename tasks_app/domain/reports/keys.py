@@ -1,11 +1,7 @@
 """Reports the fairness keys of a queue: their own settings, and their *load*, the numbers of ready and running tasks.
 
-Keys are not declared, so no table lists them all. `page` combines two sources: the stored keys that have settings or a
-hold, and the keys that occur in the queue's ready and running tasks. Tasks are found and counted in the index
-`task_of_fairness_key`, without locks and without reading their rows.
-
-`busiest` ranks the keys by load. That counts every such task, so the ranking is cached for a *long* queue, which has
-more than `statistics.LONG_QUEUE` unfinished tasks.
+Keys are not declared, so a list combines the stored keys that have settings or a hold with those of the queue's tasks.
+Tasks are counted in the index `task_of_fairness_key`, without locks and without reading their rows.
 """
 
 import time
@@ -110,8 +106,7 @@ _long_queues: dict[tuple[str, int], _Ranking] = {}  # the cache, by queue ID and
 def busiest(queue: Queue, count: int) -> Busiest:
     """Returns the `count` keys with the most ready and running tasks. The caller must have checked permissions.
 
-    This counts every such task, so the counts of a long queue are cached, for `CACHE_FACTOR` times as long as
-    counting took. The keys' settings are never cached.
+    This counts every such task, so the counts of a long queue are cached. The keys' settings are never cached.
     """
     is_long = queue.unfinished > statistics.LONG_QUEUE
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()
@@ -138,7 +133,6 @@ def busiest_if_quick(queue: Queue, count: int) -> Busiest | None:
 
 
 def _rank(queue_id: str, count: int) -> _Ranking:
-    """Finds the `count` busiest keys. The time that this takes decides for how long the result stays valid."""
     began_at = time.monotonic()
     with reading() as tx:
         rows = tx.rows(
@@ -154,7 +148,6 @@ def _rank(queue_id: str, count: int) -> _Ranking:
 
 
 def _loads(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, _Load]:
-    # `seek_lists` splits the keys into lists that this database reads by seeks instead of a scan.
     queries = [
         (_loads_sql(tx, f"fairness_key IN ({dialect.placeholders(some)})"), [queue_id, *some] * len(_ACTIVE))
         for some in tx.dialect.seek_lists(keys)
@@ -208,7 +201,6 @@ def _with_settings_or_hold(queue_id: str) -> QuerySet[FairnessKey]:
 
 
 def _reports(queue_id: str, loads: Mapping[str, _Load]) -> list[KeyReport]:
-    """Adds each key's stored settings to its load. The reports are in the order of `loads`."""
     rows = _with_settings_or_hold(queue_id).filter(fairness_key__in=list(loads))
     stored = {row.fairness_key: row for row in rows}
     defaults, now_us = FairnessKey(), database_now_us()

@@ -33,10 +33,7 @@ class _Counted(NamedTuple):
 
 
 def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
-    """Returns the waiting tasks of each queue, by its ID.
-
-    Only a queue with more than `COUNTED_MAX` ready tasks needs queries of its own.
-    """
+    """Returns the waiting tasks by queue ID. Only a long queue needs queries of its own."""
     if not queues:
         return {}
     waits_by_queue, queue_ids = {}, [queue.pk for queue in queues]
@@ -76,7 +73,6 @@ def count_text(count: int) -> str:
 
 
 def _count(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _Counted]:
-    """Counts the tasks that meet the SQL `condition`, by queue. `for_each` runs the SELECT once per `{queue}`."""
     select = (
         "SELECT queue_id, COUNT(*), MIN(available_at) FROM"
         f" (SELECT queue_id, available_at FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
@@ -87,13 +83,8 @@ def _count(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _Count
 
 
 def _due_but_scheduled(tx: Tx, application_ids: Collection[str], now_us: int) -> tuple[dict[str, _Counted], set[str]]:
-    """Counts, by queue, the due tasks that no sweep has made READY yet.
-
-    The index of these tasks begins with the application, so the limit on the rows applies to each application. The
-    second result has the applications that exceeded it. The counts of their queues may be too low.
-    """
+    """Counts the waking tasks by queue. Also returns the applications that exceeded the limit, and may have more."""
     # `wake_at` is when a sweep must next check a task for any reason, so only some rows are due SCHEDULED tasks.
-    # `after_bookmark` adds a condition that only skips dead rows.
     due_at = f"CASE WHEN state = 'SCHEDULED' AND available_at <= {now_us} THEN available_at END"
     select = (
         "SELECT application_id, queue_id, COUNT(*) AS seen, COUNT(due_at) AS due, MIN(due_at) FROM"

@@ -1,7 +1,4 @@
-"""Lists the groups of a queue's READY tasks in the claim index, so that a report can read the front of each.
-
-A *group* is the tasks with one lane, handler version (`handler_ref`) and tier. It is one range of the index.
-"""
+"""Lists the groups of a queue's READY tasks in the claim index, so that a report can read the front of each."""
 
 from collections.abc import Iterator, Sequence
 

@@ -15,11 +15,7 @@ OLD_SECONDS: Final = 300
 
 
 def old_snapshots(tenants: Tenants = None) -> AttentionSummary:
-    """Summarizes the snapshots that are older than `OLD_SECONDS`.
-
-    They slow every tenant, but only an operator of all tenants sees who holds them.
-    """
-    # `since` maps a description of each snapshot's holder to the time since which it has been open.
+    """Old snapshots slow every tenant, but only an operator of all tenants sees who holds them."""
     since = backend_of(connections[DATABASE]).upkeep.old_snapshots(seconds_ago(OLD_SECONDS))
     names = sorted(since, key=lambda name: since[name]) if tenants is None else []
     return AttentionSummary(len(since), min(since.values(), default=None), tuple(names))

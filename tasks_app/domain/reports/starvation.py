@@ -1,18 +1,8 @@
 """Decides which priorities of a queue are starving.
 
-A priority is starving if one of its tasks has been due for too long. But some tasks wait on purpose: their handler is
-paused, or their fairness key is paused or at a limit. These *blocked* tasks must raise no alarm. So for each priority
-with an overdue task, this module looks for an overdue task that is not blocked.
-
-Searching a whole queue is slow, so it first tries a few likely tasks, one from each group. A *group* is the READY tasks
-with one lane, handler and tier, which are one range of the claim index.
-
-The indexes have no column for the priority, so the queries derive it from this equation:
-
-    available_at - dispatch_at = (priority + tier) * STEP_US
-
-`dispatch_at` orders the tasks within a tier. Under the policy STRICT, `tier` is the negated priority, and both sides
-are 0. Under AGED, `tier` is 0, and each level of priority is a head start of `STEP_US`.
+A priority is starving if one of its tasks has been due for too long, unless that task is *blocked* on purpose: its
+handler is paused, or its fairness key is paused or at a limit. Searching a whole queue is slow, so a few likely tasks
+are tried first, one from each group.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -42,18 +32,16 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     overdue = [priority for priority, at in oldest_at.items() if at <= due_by]
     if not overdue:
         return []
-    paused = paused_handlers.in_queue(tx, queue_id)  # the `handler_ref` of each paused handler
+    paused = paused_handlers.in_queue(tx, queue_id)
     if paused:
         unpaused = [(lane, ref, tier) for lane, ref, tier in ready_groups(tx, queue_id) if ref not in paused]
         return [priority for priority in overdue if _starves_among(tx, queue_id, unpaused, priority, due_by, paused)]
-    # This is an SQL expression for the queue's number of unfinished tasks, including its count parts.
     unfinished = count_sql(tx.connection, "q", "queue_id", "unfinished")
     sql = f"SELECT has_fairness_keys, {unfinished} FROM orbit_queue q WHERE queue_id = %s"
     has_keys, tasks = tx.row(sql, [queue_id]) or (False, 0)
     if not has_keys:  # Without paused handlers and fairness keys, no task is blocked.
         return overdue
-    # In a long queue, each priority's oldest task is tried first, because it is usually not blocked. A short queue gets
-    # no groups, which skips that try.
+    # In a long queue, each priority's oldest task is tried first, because it is usually not blocked.
     groups = list(ready_groups(tx, queue_id)) if tasks > SHORT_QUEUE else []
     return [
         priority
@@ -68,8 +56,7 @@ def _starves_among(
 ) -> bool:
     """Returns whether this priority is starving in a queue with `paused` handlers.
 
-    `groups` are the groups of the other handlers. The first overdue task of each group is tried first. If fairness keys
-    block all of those tasks, the whole queue is searched. That is slower, because it also reads the paused tasks.
+    The first overdue task of each other handler's group is tried first, since a whole search reads the paused tasks.
     """
     sql = (
         f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"
@@ -89,10 +76,7 @@ def _starves_among(
 def _is_oldest_unblocked(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, available_at: int
 ) -> bool:
-    """Returns whether the priority's oldest task, which became due at `available_at`, is not blocked by its key.
-
-    The task's group is not known, so it is looked up in each of the `groups`.
-    """
+    """Looks the priority's oldest task up in each of the `groups`, because its own is not known."""
     if not groups:
         return False
     sql = (
@@ -112,7 +96,7 @@ def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> boo
     if None in keys:
         return True
     named = {key for key in keys if key is not None}
-    gates = key_gates.read(tx, queue_id, named)  # Each has a key's pause, hold and limits.
+    gates = key_gates.read(tx, queue_id, named)
     return any(gate.closed_reason(tx.now_us) is None for gate in gates.values())
 
 

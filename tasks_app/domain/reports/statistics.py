@@ -2,10 +2,6 @@
 
 Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
 queue is therefore cached, so that counting takes at most a twentieth of the time.
-
-The *backlog* is the due tasks that no worker has claimed, whether READY or still SCHEDULED. It is counted by priority
-from the claim index alone, so that no row is read. That index has no column for the priority, so `_priority_of` derives
-it from the columns of the dispatch order.
 """
 
 import time
@@ -50,7 +46,7 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
 
     A queue can have millions of ended tasks, so name only the states that you need. Raises NotFound, PermissionDenied.
     """
-    budget = budget_of(queues.get(principal, queue_id))  # the state of its start rate; None without one
+    budget = budget_of(queues.get(principal, queue_id))
     with reading() as tx:
         now_us = tx.now_us
         count = _count(tx, queue_id, frozenset(states), now_us)
@@ -94,7 +90,6 @@ _long_queues: dict[tuple[str, frozenset[str]], _Count] = {}  # the cache, by que
 
 
 def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
-    """Counts the queue's tasks in these states and its backlog, or returns the cached count of a long queue."""
     cached, began_at = _long_queues.get((queue_id, states)), time.monotonic()
     if cached is not None:
         if began_at < cached.valid_until:
@@ -120,7 +115,6 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
 
 
 def _count_by_state_and_lane(tx: Tx, queue_id: str, states: Collection[str]) -> list[Any]:
-    """Returns rows of (state, lane, number of tasks) for the queue's tasks in these states."""
     index = tx.dialect.force_index("task_in_state")
     # Given a list of states, PostgreSQL may read the queue's other states too, so each state gets its own SELECT.
     tasks_in_state = f"orbit_task{index} WHERE queue_id = %s AND state = %s"
@@ -148,11 +142,7 @@ def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) 
 
 
 def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None) -> tuple[Backlog, int]:
-    """Returns the backlog, and how many of its tasks are READY.
-
-    One statement counts the READY tasks and the due SCHEDULED tasks. It groups them by tier and advantage, which
-    together identify a priority (see `_priority_of`).
-    """
+    """Returns the backlog, and how many of its tasks are READY."""
     claim_index, wake_index = (tx.dialect.force_index(name) for name in ("task_to_claim", "task_to_wake"))
     # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
     ready_tasks = f"orbit_task{claim_index} WHERE queue_id = %s AND state = 'READY'"
@@ -176,16 +166,10 @@ def _backlog_and_ready(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | No
 
 
 def _priority_of(tier: int, advantage_us: int) -> int:
-    """Returns the priority of a task with this tier and advantage. The advantage is `available_at - dispatch_at`.
-
-    Under the policy STRICT, the tier is the negated priority, and the advantage is 0. Under AGED, the tier is 0, and
-    each level of priority gives an advantage of `AGED_STEP_SECONDS`.
-    """
     return advantage_us // (AGED_STEP_SECONDS * US_PER_SECOND) - tier
 
 
 def oldest_of(found: Backlog) -> dict[int, int]:
-    """Returns the oldest `available_at` of each priority."""
     return {priority: at for priority, (_, at) in found.items()}
 
 

@@ -1,13 +1,8 @@
 """Counts the tasks with one tag by state, in two queries (docs/internals/decisions/site-at-a-million.md).
 
-The tag index is a table with a row for each task with the tag. The row's `final_state` is the state in which the task
-ended, or NOT_ENDED. The first query counts these rows, which gives the total and the count of each final state.
-
-The index cannot tell the unfinished states apart, nor dead letters from other failed tasks. So the second query
-*inspects* the unfinished and the failed tasks: it reads the tasks themselves. That is slower, so it has a lower limit.
-
-Both queries make one seek for each namespace and value of `final_state`. Here, a seek is a piece of SQL with its
-parameters: the FROM and WHERE clauses of that range of the index, in which the index's rows are called `g`.
+The first query counts the rows of the tag index by their `final_state`. The index cannot tell the unfinished states
+apart, nor dead letters from other failed tasks. So the second query *inspects* those tasks, which is slower and has a
+lower limit. A seek is here the FROM and WHERE clauses of one range of the index, whose rows are called `g`.
 """
 
 from collections import Counter
@@ -65,7 +60,6 @@ def of_tag(namespace_ids: Sequence[str], tag: str) -> TagCounts:
     by_final_state: Counter[str] = Counter()
     for final_state, count in index_counts:
         by_final_state[final_state] += min(count, entries_max)
-    # For these values of `final_state`, the index has more rows than were counted, or than were inspected.
     over_count_limit = {final_state for final_state, count in index_counts if count > entries_max}
     over_inspection_limit = {final_state for final_state, count in index_counts if count > inspected_max}
 
@@ -101,12 +95,10 @@ def _seeks_of_failed_and_unfinished(namespace_ids: Sequence[str], tag: str) -> l
 
 
 def _count_entries(tx: Tx, seeks: Sequence[Query], limit: int) -> list[tuple[str, int]]:
-    """Returns the `final_state` and the number of rows of each seek that finds any."""
     return _group_each(tx, seeks, "g.final_state", "final_state", limit)
 
 
 def _inspect(tx: Tx, seeks: Sequence[Query], limit: int) -> list[tuple[str, str, int]]:
-    """Groups the oldest rows of each seek by their `final_state` and the kind of their task, and counts them."""
     return _group_each(tx, seeks, f"g.final_state, {_KIND} AS kind", "final_state, kind", limit)
 
 

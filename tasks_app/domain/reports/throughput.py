@@ -1,11 +1,7 @@
 """Stores and reads how many tasks were accepted, started and ended, and how long they waited, over time.
 
 Every process counts in memory (`tallies.py`). A few times a minute, it adds its counts to the rows for the current
-minute, ten minutes and hour. The rows for one and ten minutes are kept for 2 and 26 hours. Hourly rows are kept for two
-weeks, so that a week can be compared with the previous one.
-
-These counts are called *tallies*. A *span* is the stretch of time that one row covers, and a *period* is the stretch
-that a report shows.
+minute, ten minutes and hour. Hourly rows are kept for two weeks, so that a week can be compared with the previous one.
 """
 
 from __future__ import annotations
@@ -54,7 +50,6 @@ _GROUPS: Final = {
 
 def store() -> None:
     """Adds this process's counts to the table. Called periodically."""
-    # `drain` takes the counts out of memory. After a failure, `restore` puts back those that were not stored.
     counted = iter(tallies.drain().items())
     while batch := dict(islice(counted, BATCH_ROWS)):
         try:
@@ -80,7 +75,6 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
                 sums[index] += number
     # Rows are written in key order, so that nodes that update the same rows cannot deadlock.
     keys = sorted(rows)
-    # The first `THROUGHPUT_COUNTERS` numbers of a tally go to one table. The rest describe runs, and go to another.
     _add_rows(tx, "orbit_throughput", COUNTER_COLUMNS, [(*key, *rows[key][:THROUGHPUT_COUNTERS]) for key in keys])
     runs = []
     for key in keys:
@@ -107,7 +101,6 @@ class Figures:
     numbers: tuple[int, ...] = (0,) * len(COUNTER_COLUMNS)
 
     def plus(self, *rows: Iterable[int]) -> Figures:
-        """Returns these figures with the numbers of each row added, column by column."""
         return Figures(self.minutes, tuple(int(sum(column)) for column in zip(self.numbers, *rows, strict=True)))
 
     def count_of(self, event: EventType) -> int:
@@ -214,7 +207,6 @@ def overview(
 
 
 def _queue_conditions(tenants: Tenants, application_id: str | None, queue_id: str | None) -> tuple[str, list[str]]:
-    """Returns the SQL conditions on the queue `q`, each beginning with AND, and their parameters."""
     conditions = "" if tenants is None else f" AND q.application_id IN ({dialect.placeholders(tenants)})"
     params = sorted(tenants or ())
     for column, value in (("q.application_id", application_id), ("q.queue_id", queue_id)):

@@ -1,8 +1,4 @@
-"""Applications and namespaces: creates them, finds them by name, and changes their limits.
-
-A namespace's policy is STRICT, in which a higher priority always goes first, or AGED, in which waiting tasks catch up
-with those of a higher priority. A *start budget* is the token bucket that enforces a start rate.
-"""
+"""Applications and namespaces: creates them, finds them by name, and changes their limits."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
@@ -114,7 +110,6 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
     rows = Application.objects.filter(application_id=application_id)
     before = rows.select_for_update().get()  # Locked, so that no start is spent between this read and the change.
     budget = budget_of(before) if "start_rate" in quotas else None
-    # `columns_of` carries the remaining starts of `budget` over to a changed start rate.
     rows.update(**columns_of(quotas, budget, tx.now_us))
     data = {"before": {name: getattr(before, name) for name in quotas}, "after": dict(quotas)}
     audit.write(tx, actor, "application.set", "application", application_id, data=data)
@@ -125,7 +120,6 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
 
 
 def budget_of(row: Application | Queue) -> StartBudget | None:
-    """The start budget of an application or a queue; None where it has no start rate."""
     level_at = from_datetime(row.start_level_at)
     return StartBudget.of(row.start_rate_starts, row.start_rate_per_ms, row.start_level, level_at)
 
@@ -151,7 +145,7 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
         data = {"before": before, "after": dict(changes)}
         audit.write(tx, actor, "namespace.set", "namespace", namespace_id, namespace_id=namespace_id, data=data)
         if "resource_limit" in changes:
-            resource_keys.mark_waiting_keys(tx, namespace_id)  # sets `recheck_at` of the keys that tasks wait for
+            resource_keys.mark_waiting_keys(tx, namespace_id)
 
     run_transaction(change)
     if "resource_limit" in changes:

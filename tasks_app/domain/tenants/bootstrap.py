@@ -97,7 +97,6 @@ def run_creating(run: Callable[[Tx], T]) -> T:
 
 
 def _ensure_namespace(tx: Tx, request: BootstrapRequest, application_id: str, actor: Actor) -> Namespace:
-    """Validates the requested settings, and returns the namespace. It is created if it is missing."""
     given = request.namespace_settings
     require_range("resource_limit", given.get("resource_limit"), 1, RESOURCE_LIMIT_MAX)
     existing = Namespace.objects.filter(application_id=application_id, name=request.namespace).first()
@@ -129,7 +128,6 @@ def _ensure_superuser(tx: Tx, wanted: Superuser, actor: Actor) -> str | None:
 
 
 def _differences(kind: str, row: Application | Namespace, wanted: Mapping[str, Any]) -> list[str]:
-    """Returns a phrase for each wanted value that the row does not have."""
     return [
         f"{kind} {name} is {limit_text(getattr(row, name))}, not {limit_text(value)}"
         for name, value in wanted.items()

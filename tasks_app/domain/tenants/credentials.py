@@ -1,15 +1,7 @@
 """Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials.
 
-`authenticate` turns a request's token into a `Principal`, which has the permitted actions and the *scope*: the queues
-that it may use. Orbit itself and the users of the admin site have no credential, so `operator_of` makes up a principal
-for them.
-
-A credential can be revoked at any time, so transactions read it again. They call `authorize` if they have a principal,
-and `reload_principal` if they have only a credential's ID. To save a round trip, they can instead send the query of
-either function along with their own: `current_query` or `principal_query`.
-
-The second half of the module manages credentials. Most have a random token. The token of a *derived* credential is
-computed from a Django project's secret key instead (`project_credentials.py`).
+A credential can be revoked at any time, so transactions read it again, with `authorize` or `reload_principal`. To save
+a round trip, they can instead send `current_query` or `principal_query` along with their own queries.
 """
 
 import hashlib
@@ -137,10 +129,7 @@ def authenticate(token: str) -> Principal:
 
 
 def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
-    """Returns the current principals of these credentials by ID, and leaves out the credentials that are not valid.
-
-    Subscriptions to the event feed stay open for long, so the server checks their credentials again, many in one read.
-    """
+    """Returns the current principals of those of the credentials that are still valid, by ID."""
     listed = placeholders(credential_ids)
     principals: dict[str, Principal] = {}
     with reading() as tx:
@@ -162,11 +151,7 @@ def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
 
 
 def owner_of(token: str) -> TokenOwner | None:
-    """Returns whose token it is, or None if the token is not valid.
-
-    The server calls this to share its capacity among the applications. Requests with a revoked token must not count
-    against the share of that token's application, so they get None too.
-    """
+    """Returns whose token it is, or None if it is not valid, so that a revoked token uses no application's share."""
     owner_sql = (
         "SELECT a.application_id, a.name, n.name, c.name, c.credential_id FROM orbit_credential c"
         " JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
@@ -425,11 +410,7 @@ def rotate_credential(
 
 
 def _original_expiry(credential: Credential) -> int | None:
-    """Returns when a credential would have expired without rotations.
-
-    A rotation shortens the old credential's life, and by default gives the original expiry time to the successor.
-    So this follows the successors to the last one.
-    """
+    """Returns when a credential would have expired without rotations, which pass that time on to its successors."""
     while credential.rotated_to is not None:
         credential = Credential.objects.get(credential_id=credential.rotated_to)
     return None if credential.expires_at is None else from_datetime(credential.expires_at)

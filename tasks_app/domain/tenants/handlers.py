@@ -1,7 +1,4 @@
-"""Pauses and resumes a handler in all queues of its namespace.
-
-A pause is a `HandlerPause` row, which covers every version of the handler. Claims skip the handlers that have one.
-"""
+"""Pauses and resumes every version of a handler, in all queues of its namespace."""
 
 from django.db.models import QuerySet
 

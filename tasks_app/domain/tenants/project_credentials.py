@@ -1,13 +1,11 @@
 """Sets up the namespace and the credentials of a Django project that runs its own servers (nodes).
 
-The project derives a token from each of its secret keys, so that its processes need no credentials file. When a node
-starts, `set_up_project` stores a credential for the token of its current key and of each fallback key. Any number of
-nodes may do this at once, and with different keys during a deploy.
+The project derives a token from each of its secret keys, so that its processes need no credentials file. Any number of
+nodes may store those credentials at once, and with different keys during a deploy.
 
-A key that has been removed must stop working. But a node that finds the credential of a key that it does not have
-cannot tell where that key is from: the previous deploy, the next one, or one that was rolled back. So the node only
-lets the credential expire after `OVERLAP_SECONDS`. Meanwhile, the `renewal` loop of each running node removes the
-expiry from the credentials of its own keys. A key therefore stays valid for as long as some node has it.
+A removed key must stop working. But a node cannot tell whether a key that it lacks is from the previous deploy or the
+next, so it only lets the credential expire after `OVERLAP_SECONDS`. Meanwhile, each running node's `renewal` removes
+the expiry of its own keys. A key therefore stays valid for as long as some node has it.
 """
 
 import shlex
@@ -108,10 +106,7 @@ def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
 
 
 def is_in_use_by_project(credential: Credential) -> bool:
-    """Whether a project derives this credential from a key that it still has.
-
-    The credential of a removed key gets an expiry time, so a credential without an expiry time is in use.
-    """
+    """Whether a project still has the key of this derived credential. That of a removed key has an expiry time."""
     return credential.expires_at is None and is_derived(credential)
 
 

@@ -1,9 +1,7 @@
 """Ties the namespace of a Django project to one outbox.
 
 Two environments that reach the same Orbit database would otherwise run each other's tasks on their own tables.
-
-`Namespace.outbox` stores the *fingerprint* of the outbox's database, which says where that database lives. The `tokens`
-are those that the project derives from its secret keys.
+`Namespace.outbox` stores the *fingerprint* of the outbox's database, which says where that database lives.
 """
 
 from collections.abc import Sequence
@@ -22,8 +20,6 @@ RELEASED: Final = ""  # in `Namespace.outbox`: the next project that starts a se
 
 @dataclass(frozen=True, slots=True)
 class ProjectOutbox:
-    """Identifies an outbox by the fingerprint of the database that it is in."""
-
     fingerprint: str
     is_new: bool = False  # whether the project has no record of having used the namespace
 

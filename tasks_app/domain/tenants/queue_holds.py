@@ -45,8 +45,7 @@ def _lift_from_key(tx: Tx, queue_id: str, key: str) -> bool:
     held = FairnessKey.objects.filter(queue_id=queue_id, fairness_key=key, held_until__gt=tx.now_us)
     if not held.update(held_until=None):
         return False
-    # Claims read a summary of each fairness key, which still says that this one is held. `of` adds the key to the
-    # changes, and `apply` recomputes its summary.
+    # The key's rows in `orbit_key_backlog` still say that it is held, so they are recomputed.
     changes = KeyChanges()
     changes.of(queue_id, key)
     backlogs.apply(tx, changes)

@@ -1,8 +1,5 @@
 """Creates, changes, pauses, resumes and reads queues. Their counters belong to `quotas.py`.
 
-Settings are validated by `_check`, which collects all invalid values so that one error can report them. Every
-change of an existing queue then ends in `_write`, which also audits it and wakes the claims.
-
 A deleted queue keeps its row, with `deleted_at` set. Creating a queue with the same name revives that row.
 """
 
@@ -127,10 +124,7 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
 
 
 def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """Creates a queue in the caller's transaction, without checking a credential or the limit on queues.
-
-    Management commands call it directly.
-    """
+    """Creates a queue in the caller's transaction, without checking a credential or the limit on queues."""
     namespace = Namespace.objects.get(namespace_id=namespace_id)
     values = {name: getattr(settings, name) for name in QUEUE_SETTINGS}
     _check(QueueRequest.of({"name": settings.name, **values}), Policy(namespace.policy))
@@ -252,7 +246,6 @@ def _write(
         data=data or {"before": before, "after": dict(changes)},
     )  # fmt: skip
     if any(name in changes for name in KEY_LIMITS):
-        # Fairness keys that the old limits kept from starting tasks must be considered again.
         key_settings.reopen_all(tx, queue.queue_id)
     # A raised limit or a resumed queue may allow tasks to run, so wake the claims that found nothing.
     hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=queue.namespace_id, queue_id=queue.queue_id)
@@ -273,7 +266,7 @@ def _columns(settings: Mapping[str, Any], budget: StartBudget | None, now_us: in
 def _check(options: QueueOptions, policy: Policy) -> None:
     """Raises one InvalidArgument with every rule that the settings break in a namespace of that policy."""
     faults = value_faults(options)
-    # A namespace's priority policy is STRICT or AGED. Under AGED, these settings must keep their defaults.
+    # Under AGED, these settings must keep their defaults.
     if policy == Policy.AGED and not faults:
         defaults = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
         changed = [name for name, default in defaults.items() if getattr(options, name) not in (UNSET, default)]

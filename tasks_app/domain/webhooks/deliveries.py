@@ -1,10 +1,5 @@
 """Delivers task outcomes to webhooks: signed, at least once, and in the order of the namespace's event feed.
 
-The feed numbers a namespace's events (docs/internals/decisions/event-feed.md), and each webhook stores the position
-that it has reached. So the transaction that ends a task writes nothing for webhooks. Instead, a maintenance loop calls
-`Deliveries.step`. It finds the webhooks with new events (`due`), and runs `deliver` for each in a thread. `deliver`
-sends one HTTP request for each event, and stores the new position after each.
-
 Only one node may deliver to a webhook at a time, so the column `next_at` is both the time of the next attempt and a
 lease. The delivering node keeps it in the future, and stops if it finds a value that it did not write. If a node dies
 before recording a request, any node sends it again after `LEASE_SECONDS`.
@@ -63,7 +58,7 @@ assert TIMEOUT_MS < LEASE_SECONDS * 1000, "no other node begins while a request 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """One HTTP request to a webhook, unrelated to a Celery delivery. `answer` is its status, or why it got none."""
+    """`answer` is the HTTP status, or why there was none."""
 
     at: int
     type: str
@@ -99,7 +94,6 @@ def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at:
     body = json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode()
     now_us = instants.process_now_us()
     secrets = [hook.secret]
-    # For a while after a secret is rotated, messages are signed with the old one too, so the receiver can use either.
     if hook.old_secret and hook.old_secret_until and hook.old_secret_until > instants.to_datetime(now_us):
         secrets.append(hook.old_secret)
     timestamp = now_us // US_PER_SECOND
@@ -128,8 +122,7 @@ class Due:
 def due() -> list[Due]:
     """Returns the webhooks whose `next_at` has passed, and whose feed has new events.
 
-    An event gets its position only when somebody reads the feed. So there are two kinds of new events: those between
-    the webhook's position and the feed's head, which is the last position assigned, and those without a position.
+    An event gets its position only when somebody reads the feed, so events without a position count as new too.
     """
     with reading() as tx:
         index = tx.dialect.force_unique_index("event_position_unique")
@@ -157,7 +150,6 @@ def deliver(due_hook: Due) -> None:
         return
     ends_at = time.monotonic() + TURN_SECONDS
     for position, event, data in _undelivered(hook):
-        # These are the keywords for `_store`: columns of the webhook, and `wait_ms`, from which it computes `next_at`.
         columns: dict[str, Any] = {"position": position}
         if event is not None:
             delivery = send(hook, event.event_id, f"task.{event.state.lower()}", data, at=event.created_at)
@@ -176,10 +168,7 @@ def deliver(due_hook: Due) -> None:
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
-    """Returns the keywords for `_store` after a delivery of the event at `position`.
-
-    After a failure they include `wait_ms`, the time until the retry: a back-off, or `Retry-After` if that is longer.
-    """
+    """Returns the keywords for `_store` after a delivery. After a failure they include `wait_ms`."""
     recent = json.dumps([asdict(delivery), *json.loads(hook.recent)][:RECENT_MAX])
     if delivery.is_taken:
         return {"position": position, "recent": recent, "failures": 0, "failing_since": None}
@@ -198,12 +187,10 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
 
 
 def _store(webhook_id: str, lease_until: int, *, wait_ms: int = LEASE_SECONDS * 1000, **columns: Any) -> int | None:
-    """Writes `columns`, sets the webhook's `next_at` to `wait_ms` from now, and returns that time.
+    """Writes `columns`, and returns the new `next_at`. The default `wait_ms` takes the lease, and others release it.
 
-    The default `wait_ms` takes or renews the lease. Any other releases it: any node may deliver once the wait is over.
-    `lease_until` is the `next_at` that this node last read or wrote.
-
-    Writes nothing and returns None if another node has taken the webhook, or it was paused or removed.
+    `lease_until` is the `next_at` that this node last read or wrote. Writes nothing and returns None if another node
+    has taken the webhook, or it was paused or removed.
     """
 
     def run(tx: Tx) -> int | None:
@@ -219,8 +206,7 @@ def _store(webhook_id: str, lease_until: int, *, wait_ms: int = LEASE_SECONDS * 
 def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, Any]]]:
     """Yields (position, event, message data) for each event to send.
 
-    At the end of each page it yields (position, None, {}). The caller stores that position too, so that the webhook
-    moves past the events that it does not want.
+    After each page it yields (position, None, {}), so that the webhook moves past the events that it does not want.
     """
     position, is_last = hook.position, False
     principal = operator_of(hook.namespace_id)  # It may read the events of every queue.
@@ -246,10 +232,7 @@ def _facts_by_task(events: list[Event]) -> dict[str, dict[str, Any]]:
 
 
 def _facts_when_unknown(event: Event) -> dict[str, Any]:
-    """Returns the attempts and the error code that an UNKNOWN event recorded, and nothing for other events.
-
-    UNKNOWN is the only reported state that a task can leave, so its row may no longer have these values.
-    """
+    """Reads the facts from an UNKNOWN event, because a task can leave that state, and its row may then differ."""
     recorded = json.loads(event.data or "{}") if event.state == TaskState.UNKNOWN else {}
     if "attempt" not in recorded:
         return {}

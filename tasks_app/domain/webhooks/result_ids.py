@@ -45,7 +45,6 @@ def _in_payload(task: Task) -> str | None:
 
 
 def _from_key(task: Task) -> str | None:
-    """Derives the result ID from the task's reference and idempotency key, for a payload that does not have it."""
     if task.reference is None:
         return task.task_id
     # The key is "" if retention has deleted the idempotency record.

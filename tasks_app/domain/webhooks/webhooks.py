@@ -46,7 +46,6 @@ class Subscription:
 
 
 def url_fault(url: str) -> str | None:
-    """What is wrong with the URL of a webhook; None if nothing is."""
     expected = f"must be http://host/… or https://host/…, ASCII, at most {WEBHOOK_URL_LENGTH_MAX} characters"
     try:
         parts = urlsplit(url)
@@ -64,7 +63,6 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
     `key` becomes the webhook's id, so that a form sent twice makes one. The second time raises AlreadyExists.
     """
     operator.require(Right.MANAGE_WEBHOOKS)
-    # Raises NotFound for the namespace of an application that the operator may not see.
     require_own_namespace(operator, namespace_id, "no such namespace")
     if not ids.is_id(key):
         raise InvalidArgument.field("key", "must be 32 lower-case hex digits")
@@ -85,7 +83,7 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
         data = _audited(columns)
         audit.write(tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=data)
 
-    run_insert_transaction(run, unique="PRIMARY")  # If a concurrent call inserts the same ID, `run` runs again.
+    run_insert_transaction(run, unique="PRIMARY")
     return secret
 
 
@@ -138,11 +136,8 @@ def _audited(columns: dict[str, str]) -> dict[str, str]:
 
 
 def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, Any] | None, **more: Any) -> None:
-    """Writes `columns` to the webhook, or removes the webhook if `columns` is None, and audits that as `action`.
-
-    `more` goes into the audit entry. Raises PermissionDenied or NotFound.
-    """
-    allowed(operator, Right.MANAGE_WEBHOOKS, hook)  # Raises if the operator may not manage this webhook.
+    """Writes `columns`, or removes the webhook if they are None. Raises PermissionDenied or NotFound."""
+    allowed(operator, Right.MANAGE_WEBHOOKS, hook)
 
     def run(tx: Tx) -> None:
         row = Webhook.objects.filter(webhook_id=hook.webhook_id)

@@ -1,14 +1,14 @@
 """Enforces resource keys: at most `resource_limit` tasks of a namespace with the same key run concurrently.
 
 Thousands of READY tasks may wait for one key, and claims must not step over all those *waiters*. So most are *hidden*
-in the lane HELD. In each *group* of waiters with the same queue and handler, as many as the key has free permits are
-*opened*, by moving them to the lane KEYED.
+in the lane HELD. As many as the key has free permits are *opened*, by moving them to the lane KEYED. A worker claims
+only from certain queues and handlers, so that many are opened in each *group* with the same queue and handler.
 
 Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
 Waiters are locked with SKIP LOCKED, which keeps the lock order free of cycles. If a waiter that should be opened is
 skipped, the key gets a `recheck_at`, and a sweep calls `recheck`.
 
-The column `held` counts the permits in use. It is unrelated to the lane HELD, and both are to the holds of queues.
+The column `held` counts the permits in use. It, the lane HELD and the holds of queues are unrelated to each other.
 """
 
 from collections import defaultdict

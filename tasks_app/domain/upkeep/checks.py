@@ -1,11 +1,7 @@
 """Checks the consistency of the whole database while Orbit is running (`orbit_check`).
 
-Each comparison is one statement, so it sees a consistent snapshot. To limit the load, checks take no locks, scan tables
-in chunks by primary key, and count from the claim index. Only counters can be repaired, by recounting their rows. Any
-other finding indicates a bug or disk corruption and needs an operator.
-
-This module has the registry of checks, `walk` for scanning a table, and the check and repair of the counters.
-`row_checks.py` has most of the other checks.
+Each comparison is one statement, so it sees a consistent snapshot. To limit the load, checks take no locks and scan
+tables in chunks. Only counters can be repaired. Any other finding indicates a bug or disk corruption.
 """
 
 import json
@@ -55,7 +51,6 @@ _checks: dict[str, Check] = {}
 
 
 def register(name: str, check: Check) -> None:
-    """Adds a check for `orbit_check` to run. Other apps call this for their own tables."""
     _checks[name] = check
 
 
@@ -96,7 +91,6 @@ def sql_list(words: Iterable[str]) -> str:
 
 
 def counters() -> Iterator[Finding]:
-    """Checks the stored counts of applications, queues and resource keys against their tasks."""
     yield from _check_applications_and_queues()
     yield from _check_resource_keys()
 
@@ -112,7 +106,6 @@ def _check_applications_and_queues() -> Iterator[Finding]:
 
 
 def _check_resource_keys() -> Iterator[Finding]:
-    """Checks that each key's `held` equals the number of tasks that have its permits, and is within the limit."""
     keys = walk_resource_keys(
         "SELECT k.resource_ref, k.held, n.resource_limit, (SELECT COUNT(*) FROM orbit_task t"
         f" WHERE t.resource_ref = k.resource_ref AND t.state IN {sql_list(HOLDS_RESOURCE_KEY)}),"
@@ -124,8 +117,7 @@ def _check_resource_keys() -> Iterator[Finding]:
     for ref, held, limit, counted, with_inquiry in keys:
         if held != counted:
             yield _finding(CounterDrift(RESOURCE_KEY, ref, {"held": held}, {"held": counted}))
-        # An UNKNOWN task counts as a holder of its key. But a task with an inquiry may have become UNKNOWN while it
-        # was still waiting for a permit, so such tasks may exceed the limit.
+        # A task with an inquiry may have become UNKNOWN while it waited for a permit, so it may exceed the limit.
         if counted - with_inquiry > limit:
             yield Finding("counters", f"resource key {ref}", f"is held by {counted} tasks, the limit is {limit}")
 
@@ -141,7 +133,7 @@ def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
     # For each counter's column, the states of the tasks that it counts.
     columns = {"held": HOLDS_RESOURCE_KEY} if kind == RESOURCE_KEY else {"unfinished": UNFINISHED, "running": LEASED}
     key = _PRIMARY_KEYS[kind]
-    # `count_sql` adds the servers' count parts to the column of the row `o`. A resource key has no parts.
+    # A resource key has no count parts.
     stored_sql = {name: name if kind == RESOURCE_KEY else count_sql(tx.connection, "o", key, name) for name in columns}
     # The query selects two values for each counter: first the stored one, then the counted one.
     pairs = ", ".join(
@@ -196,7 +188,6 @@ def repair(drift: CounterDrift, *, actor: Actor) -> bool:
 
 
 def record_run(*, faults: int, notes: int, repaired: int, seconds: float, actor: Actor) -> None:
-    """Leaves an audit entry with the result of a check of the whole database."""
     data = {"faults": faults, "notes": notes, "repaired": repaired, "seconds": round(seconds, 3)}
     run_transaction(lambda tx: audit.write(tx, actor, "check.run", "database", "database", data=data))
 

@@ -1,10 +1,8 @@
 """Keeps a server from working on a copy of Orbit's database until someone confirms it, or during a recovery.
 
 A copy, such as a staging database loaded from a dump, would run the original's tasks again. The database stores a
-fingerprint of where it lives, and is a copy if the current fingerprint disagrees with that.
-
-Claiming a task, firing a schedule and calling a webhook all begin with a transaction. So to stop them, it is enough
-that `CopyGuard` refuses the process's transactions.
+fingerprint of where it lives, and is a copy if the current fingerprint disagrees with that. All work begins with a
+transaction, so it is enough to refuse those.
 """
 
 import logging
@@ -70,8 +68,7 @@ class CopyGuard:
 
             def run(tx: Tx) -> None:
                 if row.update(fingerprint=fingerprint):
-                    # Each namespace is tied to the outbox of one project, which belongs with the original database.
-                    # Releasing them lets the copy's projects take the namespaces.
+                    # The namespaces are tied to the original's outboxes. This lets the copy's projects take them.
                     Namespace.objects.exclude(outbox=None).update(outbox=RELEASED)
 
             run_idempotent_transaction(run)
@@ -80,9 +77,8 @@ class CopyGuard:
     def _compare(self) -> None:
         """Raises DatabaseHeld if the database is a copy, is being recovered or awaits its first migration.
 
-        Otherwise it adds any new database server or secret key to the stored fingerprint. A database counts as a copy
-        if both its server and its key are unknown. So without this, a failover today and a key rotation next month
-        would add up to a copy.
+        Otherwise it adds any new database server or secret key to the stored fingerprint. A copy has both unknown, so
+        without this, a failover today and a key rotation next month would add up to a copy.
         """
         if first_start.is_pending():
             raise DatabaseHeld(NOT_MIGRATED)
@@ -109,7 +105,7 @@ class CopyGuard:
         if self._has_seen_fingerprint:
             raise DatabaseHeld("the database is being replaced: restart the node when that is complete")
         if self._adopts:
-            create_identity()  # inserts the `DatabaseIdentity` row if it is missing
+            create_identity()
             DatabaseIdentity.objects.filter(fingerprint=None).update(fingerprint=self._current().to_json())
             self._has_seen_fingerprint = True
 

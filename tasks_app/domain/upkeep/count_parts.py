@@ -1,9 +1,7 @@
 """Decides when a server opens, folds and closes count parts.
 
-A count part is a server's own row for its changes to a queue's counts, which spares it the lock on the queue's row.
-A server *opens* a part soon after it has changed the counts of a queue without limits, if other servers are running.
-Every few seconds, some server *folds* the queue's parts: it adds them to the queue's row and sets them to zero. To
-*close* the parts is to fold and delete them. `limits/count_parts.py` implements the three operations.
+A server opens a part soon after it has changed the counts of a queue without limits, if other servers are running.
+Every few seconds, the first server to find that a queue is due folds all its parts.
 """
 
 import time
@@ -29,19 +27,13 @@ QUEUES_PER_TRANSACTION: Final = 50
 
 
 class PartUpkeep:
-    """The periodic job that maintains the parts.
-
-    Every server runs one. The first server to find that a queue is due folds all the queue's parts.
-    """
-
     def __init__(self, incarnation: str) -> None:
-        count_parts.this_process.incarnation = incarnation  # identifies this server's own parts
+        count_parts.this_process.incarnation = incarnation
         # Both are in monotonic seconds.
         self._check_every_step_until = 0.0
         self._next_idle_check_at = 0.0
 
     def step(self) -> None:
-        """Folds the parts that are due. Then opens parts for the queues that this server changed without one."""
         changed_queues = count_parts.this_process.take_written()  # by this server, since the last step
         without_part = [queue_id for queue_id in changed_queues if queue_id not in count_parts.this_process.parts]
         self._fold_if_worth_checking(has_written_parts=len(without_part) < len(changed_queues))
@@ -49,7 +41,6 @@ class PartUpkeep:
             self._open_parts(without_part)
 
     def _fold_if_worth_checking(self, *, has_written_parts: bool) -> None:
-        """Looks for due parts at every step while this server writes its own, and otherwise only now and then."""
         now = time.monotonic()
         if has_written_parts:
             self._check_every_step_until = now + 2 * FOLD_SECONDS  # long enough for this write's fold to become due
@@ -87,10 +78,7 @@ class PartUpkeep:
         return queues.values_list("application_id", "pk", "is_abandoned", "is_due").query.sql_with_params()
 
     def _in_batches(self, change: Callable[..., None], queues: Iterable[tuple[str, str]]) -> None:
-        """Applies `change` to the queues, which are given as (application ID, queue ID).
-
-        Each transaction has one application's queues, so that a tenant's lock does not hold up the others.
-        """
+        """Gives each transaction one application's queues, so that a tenant's lock does not hold up the others."""
         by_application: dict[str, list[str]] = defaultdict(list)
         for application_id, queue_id in queues:
             by_application[application_id].append(queue_id)

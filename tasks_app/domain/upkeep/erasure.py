@@ -1,10 +1,8 @@
 """Erases the payloads of sensitive tasks that no longer need them, and the errors and logs that may quote them.
 
-Each sensitive task has an `Erasure` row, which says when to check the task next. A maintenance loop calls `erase_due`.
-If nothing needs the payload any more, the check erases it and deletes the row. Otherwise it sets a later time.
-
-The ledger makes the check due when the task ends. A parent or a follow-up task may need the payload for longer, so the
-checks repeat at growing intervals. See docs/internals/decisions/sensitive-tasks.md.
+A sensitive task's `Erasure` row says when to check it next. The ledger makes the check due when the task ends. A parent
+or a follow-up task may need the payload for longer, so the checks repeat at growing intervals. See
+docs/internals/decisions/sensitive-tasks.md.
 """
 
 import json
@@ -37,10 +35,7 @@ def erase_due() -> bool:
 
 
 def _check(tx: Tx, erasure: Erasure) -> None:
-    """Erases the task's payload if nothing needs it any more, and otherwise schedules the next check.
-
-    The task is read without a lock, because a claim would skip a locked task.
-    """
+    """Reads the task without a lock, because a claim would skip a locked task."""
     task = _find(erasure.task_id)
     erasure_row = Erasure.objects.filter(pk=erasure.task_id)
     if task is None or task.erased_at is not None:
@@ -52,8 +47,7 @@ def _check(tx: Tx, erasure: Erasure) -> None:
         # If the task has ended since it was read, the ledger has changed `due_at`, and that time must be kept.
         erasure_row.filter(due_at=erasure.due_at).update(due_at=now + pause)
         return
-    # Erase only if the task is still at the revision that was read. After a change it may need its payload again, for
-    # example if an operator has undone its replay, so that it can be replayed once more.
+    # After a change, the task may need its payload again, for example if an operator has undone its replay.
     unchanged = Task.objects.filter(pk=task.pk, revision=task.revision)
     if unchanged.update(payload="null", error=_code_only(task.error), erased_at=tx.now_us):
         _erase_reports(task)
@@ -69,8 +63,7 @@ def _find(task_id: str | None) -> Task | None:
 def _needs_payload(tx: Tx, task: Task) -> bool:
     """Returns whether a run, a replay, the parent or a follow-up task may still read the payload.
 
-    A parent that gathers the results of its children may compare their payloads when it resumes. The follow-up tasks,
-    `on_failure` and `on_settled`, get this task's payload.
+    A parent that gathers the results of its children may compare their payloads when it resumes.
     """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
@@ -78,7 +71,6 @@ def _needs_payload(tx: Tx, task: Task) -> bool:
 
 
 def _awaits_on_failure(task: Task) -> bool:
-    """Whether the task ended without success, and a worker has yet to handle that failure for `on_failure`."""
     if task.state == TaskState.SUCCEEDED:
         return False
     return Ending.objects.filter(pk=task.pk).exists()  # A failure has its task's ID.
@@ -125,7 +117,6 @@ def _erase_reports(task: Task) -> None:
 
 
 def _erase_progress_messages(task: Task) -> None:
-    """Removes the messages from the task's progress events. Events with the same percentage are updated together."""
     by_percent: defaultdict[int, list[str]] = defaultdict(list)
     for event in Event.objects.filter(task_id=task.pk, type=EventType.PROGRESS):
         progress = json.loads(event.data or "{}")
@@ -138,13 +129,11 @@ def _erase_progress_messages(task: Task) -> None:
 
 
 def _outcome_only(late_report: str | None) -> str | None:
-    """Keeps only the outcome of a late report: the JSON that a worker sent after its attempt had already ended."""
     if not late_report:
         return late_report
     return json.dumps({"outcome": json.loads(late_report)["outcome"]})
 
 
 def _code_only(error: str | None) -> str | None:
-    """Returns the stored error with its code, but without its message and details."""
     # The details may contain an integer with more digits than Python converts, so integers are left as text.
     return None if error is None else error_json(json.loads(error, parse_int=str)["code"], ERASED_MESSAGE, None)

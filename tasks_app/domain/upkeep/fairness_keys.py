@@ -1,16 +1,8 @@
 """Periodic work for fairness keys: removes the rows of idle keys, and corrects the rows that claims read.
 
-`KeyUpkeep.step` does three jobs, for a few queues at a time:
-
-1. It deletes the `FairnessKey` rows that have expired.
-2. It looks for a resource key whose free permit goes unused, because the next task's fairness key may start nothing.
-3. It compares one page of the queue's backlog rows with the tasks, without locks, and corrects the rows that differ.
-
-Claims read the backlog rows (`KeyBacklog`, see `fairness/backlogs.py`) to choose a fairness key. A row says that the
-key has claimable tasks in one `Group`: a lane, a handler and a tier. The row also has the key's *share*, which is its
-reserved and running tasks divided by its weight. The rows can go wrong in three ways. A row outlasts its tasks, for
-example when they begin to wait for a resource key. A node crashes before it has written a share. Or the stored tasks
-have no row, because they were changed outside the ledger.
+Rows of `orbit_key_backlog` can go wrong in three ways. A row outlasts its tasks, for example when they begin to wait
+for a resource key. A node crashes before it has written a share. Or tasks have no row, because they were changed
+outside the ledger.
 """
 
 import time
@@ -37,7 +29,6 @@ EXPIRED_BATCH: Final = 500
 PAUSE_RATIO: Final = 50  # A queue that several nodes serve pauses for this many times as long as its page took.
 PAUSE_SECONDS_MAX: Final = 30.0
 
-# A claimable task either needs no resource key (OPEN), or its resource key has a free permit for it (KEYED).
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
 
 
@@ -74,7 +65,6 @@ class KeyUpkeep:
         return has_more and not self._failing_queues.skipped()
 
     def _next_queues(self) -> list[str]:
-        """Returns the next few queues that have fairness keys. After the last queue, it starts over."""
         queues = Queue.objects.filter(has_fairness_keys=True, queue_id__gt=self._last_queue).order_by("queue_id")
         queue_ids = list(queues.values_list("queue_id", flat=True)[:QUEUES_PER_STEP])
         self._last_queue = queue_ids[-1] if len(queue_ids) == QUEUES_PER_STEP else ""
@@ -83,9 +73,8 @@ class KeyUpkeep:
     def _check_page_if_due(self, queue_id: str) -> bool:
         """Like `_check_page`, but pauses between the pages of a queue that several nodes serve.
 
-        The backlog rows of such a queue always lag a little (`fairness/deferred.py`). Nearly every comparison ends in
-        a correction, so without the pause this job would keep taking the queue's lock. For the same reason, it returns
-        False for such a queue: True would ask for the next page at once.
+        The rows of such a queue always lag a little (`fairness/deferred.py`), so nearly every comparison ends in a
+        correction. Without the pause, this job would keep taking the queue's lock.
         """
         if not deferred.applies_to(queue_id):  # Only this node serves the queue.
             self._paused_until.pop(queue_id, None)
@@ -135,7 +124,6 @@ class KeyUpkeep:
     def _next_blocked_tasks(self, queue_id: str) -> list[str]:
         """Returns the IDs of the next tasks that could get their resource key, but whose fairness key is blocked."""
         after, skipped_tasks = self._recheck_position.pop(queue_id, ("", 0))
-        # `opens_at` is above `backlogs.OPEN` in the rows of a key that may start nothing now.
         blocked = KeyBacklog.objects.filter(queue_id=queue_id, opens_at__gt=backlogs.OPEN, lane=Lane.KEYED)
         blocked = blocked.filter(fairness_key__gt=after).order_by("fairness_key")
         keys = list(blocked.values_list("fairness_key", flat=True)[:BLOCKED_KEYS_PER_STEP])
@@ -171,8 +159,7 @@ def _delete_expired(tx: Tx, queue_id: str, key_refs: Sequence[int]) -> None:
 def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | None]:
     """Reads the next keys that have ready tasks or backlog rows. Returns them, and the last key if more may follow.
 
-    The keys are returned as a `KeyChanges`, as if a transaction had just made their tasks claimable. In that form,
-    `backlogs` can compare them with the stored rows, and correct the rows.
+    They are returned as if a transaction had just made their tasks claimable, so that `backlogs` can correct the rows.
     """
     ready = _tasks().filter(queue_id=queue_id, state=TaskState.READY, fairness_key__gt=after).order_by("fairness_key")
     tasks = list(ready.values_list("fairness_key", "lane", "handler_id", "tier")[:PAGE_ROWS])

@@ -13,6 +13,5 @@ def database_id() -> str:
 
 
 def create_identity() -> None:
-    """Inserts the row, unless it exists."""
     proposed = DatabaseIdentity(identity_id=1, database_id=secrets.token_hex(16))
     DatabaseIdentity.objects.bulk_create([proposed], ignore_conflicts=True)

@@ -1,12 +1,4 @@
-"""Writes the changes to the order of fairness keys that this server keeps in memory (`fairness/deferred.py`).
-
-Claims prefer the fairness key with the lowest *share*: the slots that its tasks occupy, relative to its weight. Keys
-with equal shares take turns. So claiming or ending a task changes the order of the keys, and storing that change takes
-the queue's lock.
-
-If several servers serve a queue, their claims would wait for each other at that lock. Each server therefore collects
-its changes in `deferred.unwritten`, and `RankWriter` stores them soon afterwards, in one batch for each queue.
-"""
+"""Writes the changes to the order of fairness keys that this server keeps in memory (`fairness/deferred.py`)."""
 
 import time
 from functools import partial
@@ -38,7 +30,6 @@ class RankWriter:
             deferred.unwritten.wakeup.set()  # This event wakes the loop that calls `step`.
 
     def write(self) -> None:
-        """Writes the batch of each queue, in a transaction of its own."""
         for queue_id in deferred.unwritten.queue_ids() - self._failing_queues.skipped():
             try:
                 with short_lock_timeout():  # One locked queue must not delay the others.
@@ -52,8 +43,7 @@ class RankWriter:
 def _write_batch(queue_id: str) -> None:
     """Stores the queue's unwritten turns and shares, and then forgets them.
 
-    The slots of each key are counted again from its tasks. Adding this server's changes instead could count them twice,
-    because another server may have recounted the key since.
+    The slots are counted again. Adding this server's changes could count them twice, after another server's recount.
     """
     batch = deferred.unwritten.of(queue_id)
     changes = KeyChanges()

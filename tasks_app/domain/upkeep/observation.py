@@ -1,15 +1,7 @@
 """Periodically measures the state of the whole system on one node, and stores it for every node's `/metrics`.
 
-A scrape only reads the single row of `orbit_observation`, with `latest`. Every maintenance process calls
-`observe_if_due`, and the first to do so after `due_at` takes the next observation. So the cluster measures once, and
-logs each change once. `_observe` measures:
-
-- The tasks of each queue and application. Only the busiest are *named*, which means that they get metric series of
-  their own. The rest are summed under `OTHER`.
-- The due, unclaimed tasks of each priority in a queue. Such a group is a `Tier`, which is not the column `tier`. It is
-  *starving* while its oldest task has waited longer than `ORBIT_STARVATION_ALERT_MS`.
-- The items that need an operator's attention, such as dead letters.
-- The differences between stored counters and what they count (`Drift`).
+Only the busiest queues and applications are *named*, which means that they get metric series of their own. The rest
+are summed under `OTHER`. A `Tier` is a queue's backlog of one priority, and is not the column `tier`.
 
 An observation takes no locks and has a bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries,
 and is followed by a pause of at least `PAUSE_RATIO` times its duration.
@@ -50,7 +42,6 @@ OTHER: Final = "other"
 _ROW: Final = 1  # the primary key of the only row
 
 LATE: Final = "late_applications"  # the applications whose time-based changes are overdue
-# For each kind of item that needs an operator's attention, the function that finds and summarizes those items.
 ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "unknown_tasks": attention.unknown_tasks,
     "dead_letters": attention.dead_letters,
@@ -66,7 +57,6 @@ ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
 
 
 def register_attention_kind(kind: str, find: Callable[[], AttentionSummary]) -> None:
-    """Registers another app's kind of item that needs attention."""
     ATTENTION_KINDS[kind] = find
 
 
@@ -79,10 +69,7 @@ class ApplicationLoad:
 
 @dataclass(frozen=True, slots=True)
 class Drift:
-    """By how much the counters of a queue or an application are wrong.
-
-    A queue's counters are compared with its tasks. An application's are compared with the sum of its queues' counters.
-    """
+    """How far a queue's counters are from its tasks, or an application's from the sum of its queues' counters."""
 
     queue_id: str  # In `Observation.application_drifts`, this is an application's ID.
     unfinished: int
@@ -132,7 +119,6 @@ _PARTS: Final[dict[str, Any]] = {
     "drifts": Drift,
     "application_drifts": Drift,
 }
-# Stands for the previous observation when there is none. All its fields are empty or zero.
 _EMPTY: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, None)
 
 
@@ -153,8 +139,7 @@ def _parsed(text: str) -> Observation:
 def observe_if_due() -> bool:
     """Takes an observation if it is due and no other node has begun one. Returns whether it stored one.
 
-    The row's `due_at` also serves as a lease. A node moves it ahead when it begins, so that the others find nothing
-    due. It stores its result only if `due_at` is unchanged, because otherwise another node has taken over.
+    The row's `due_at` also serves as a lease: a node moves it ahead, and stores its result only if it is unchanged.
     """
     lease_until, previous_json = run_transaction(_take_lease)
     if lease_until is None:
@@ -197,7 +182,6 @@ def _log_new_drifts(before: Observation, now: Observation) -> None:
 
 
 def _not_among(tiers: Iterable[Tier], others: Iterable[Tier]) -> list[Tier]:
-    """Returns the `tiers` for whose queue and priority `others` has no tier."""
     known = {(tier.queue_id, tier.priority) for tier in others}
     return [tier for tier in tiers if (tier.queue_id, tier.priority) not in known]
 
@@ -213,7 +197,6 @@ def _log_starvation(tiers: Sequence[Tier], *, began: bool) -> None:
 
 
 def _lateness_in(observation: Observation) -> StoredSummary | None:
-    """Returns the summary of the applications whose maintenance is late, or None if there are none."""
     return next((summary for summary in observation.needs if summary.kind == LATE and summary.count), None)
 
 
@@ -235,7 +218,7 @@ def _observe(before: Observation) -> Observation:
         drifts, drift_after = _drifts(tx, before)
     # A tier that was starving may be missing only because its queue was not counted to the end. It stays in the list.
     unreached = [tier for tier in _not_among(before.starving, tiers) if tier.queue_id in uncounted]
-    check = checks.last_run()  # what `orbit_check` last recorded; empty if there is no record
+    check = checks.last_run()
     return Observation(
         taken_at=now_us,
         queues=tuple(queues),
@@ -255,10 +238,7 @@ def _observe(before: Observation) -> Observation:
 
 
 def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
-    """Returns the queues to inspect, longest first, and the IDs of the named ones among them.
-
-    The named queues are chosen first. Up to `QUEUES_MAX`, the other queues with tasks follow, and then the empty ones.
-    """
+    """Returns the queues to inspect, longest first, and the IDs of the named ones among them."""
     existing = Queue.objects.filter(deleted_at=None)
     named = attention.loads_of(_round_robin(existing)[: min(QUEUES_NAMED, QUEUES_MAX)])
     named_ids = {load.queue_id for load in named}
@@ -272,17 +252,13 @@ def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
 
 
 def _round_robin(queues: QuerySet[Queue]) -> QuerySet[Queue]:
-    """Orders the queues: the longest of every application, then the second longest of each, and so on.
-
-    However many queues an application has, it cannot displace those of one that has fewer.
-    """
+    """Orders the queues by their rank in length within their application, so that no tenant displaces another."""
     longest_first = ("-unfinished", "queue_id")
     rank = Window(RowNumber(), partition_by="application_id", order_by=longest_first)
     return queues.order_by(rank, *longest_first)
 
 
 def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
-    """Returns how many queues with unfinished tasks were not inspected."""
     if len(inspected) < QUEUES_MAX:
         return 0
     return max(0, Queue.objects.filter(unfinished__gt=0).count() - sum(1 for queue in inspected if queue.unfinished))
@@ -307,10 +283,7 @@ def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, i
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
-    """Returns the queues, in the same order, with their counts of delayed tasks and of tasks that wait for a retry.
-
-    `queues` is sorted longest first. It is counted in reverse, so that a long queue cannot use up `ROWS_MAX`.
-    """
+    """Adds the counts of delayed and retrying tasks. As in `_tiers`, the short queues are counted first."""
     rows_left = ROWS_MAX
     shortest_first = []
     for queue in reversed(queues):
@@ -340,7 +313,6 @@ def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> lis
         paused = any(queue.paused for queue in rest)
         delayed = sum(queue.delayed for queue in rest)
         backing_off = sum(queue.backing_off for queue in rest)
-        # The sum has no queue ID, and `OTHER` as the name of its application, namespace and queue.
         named.append(QueueLoad("", OTHER, OTHER, OTHER, unfinished, running, paused, delayed, backing_off))
     return named
 

@@ -1,8 +1,4 @@
-"""Changes a namespace's priority policy, and reorders its unfinished tasks, in one transaction.
-
-Under STRICT, a higher priority always goes first, and priorities may be negative. Under AGED, a priority only moves a
-task ahead by a fixed time.
-"""
+"""Changes a namespace's priority policy, and reorders its unfinished tasks, in one transaction."""
 
 from typing import Final
 
@@ -53,10 +49,7 @@ def change_policy(namespace_id: str, policy: Policy, *, actor: Actor) -> None:
 
 
 def _require_stopped_nodes() -> None:
-    """Raises FailedPrecondition if a server is running.
-
-    A node keeps the policy in its workers' sessions, and reads it without a lock when it accepts a task.
-    """
+    """A node keeps the policy in its workers' sessions, and reads it without a lock when it accepts a task."""
     alive = Node.objects.filter(heartbeat_at__gte=seconds_ago(SILENT_NODE_SECONDS)).exclude(state=NodeState.STOPPED)
     if names := sorted(alive.values_list("pk", flat=True)):
         raise FailedPrecondition(
@@ -66,7 +59,6 @@ def _require_stopped_nodes() -> None:
 
 
 def _require_no_strict_settings(namespace_id: str) -> None:
-    """Raises FailedPrecondition if a queue or a schedule has a setting that AGED does not allow."""
     queues = Queue.objects.filter(namespace_id=namespace_id, deleted_at=None)
     obstacles = [
         f"the queue {queue.name} has a weight, default_priority or retry_priority"
@@ -92,8 +84,7 @@ def _reorder(tx: Tx, queue_id: str, policy: Policy) -> None:
     task_ids = list(tasks.exclude(priority=0).values_list("pk", flat=True))
     for start in range(0, len(task_ids), ROWS_PER_STATEMENT):
         Task.objects.filter(pk__in=task_ids[start : start + ROWS_PER_STATEMENT]).update(**order)
-    # A `KeyBacklog` row says that a fairness key has claimable tasks in a tier. The tiers have changed, so the rows are
-    # built again from the tasks.
+    # The tiers have changed, so the rows of the fairness keys are built again from the tasks.
     keys = sorted(set(KeyBacklog.objects.filter(queue_id=queue_id).values_list("fairness_key", flat=True)))
     for start in range(0, len(keys), ROWS_PER_STATEMENT):
         backlogs.refresh(tx, queue_id, keys[start : start + ROWS_PER_STATEMENT])

@@ -1,9 +1,6 @@
 """Checks of `orbit_check` that read tasks, attempts, receipts, resource keys and events row by row.
 
-Each check yields a `Finding` for every violation. `walk(sql)` runs a query over the tasks, or another table, one range
-of keys at a time, and fills the first two `%s` with the bounds of that range. A receipt is an idempotency record.
-
-A ready task with a resource key is in the lane KEYED if it can be claimed, and in HELD if it waits for a permit.
+A receipt is here an idempotency record.
 """
 
 from collections.abc import Iterator
@@ -50,7 +47,6 @@ def attempts() -> Iterator[Finding]:
 
 
 def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
-    """Describes what is wrong with the attempts of one task. Every row repeats the task's own columns."""
     task = rows[0]
     attempt_rows = [row for row in rows if row.attempt_id is not None]
     numbers = [row.number for row in attempt_rows]
@@ -164,7 +160,6 @@ def revisions() -> Iterator[Finding]:
 
 def receipts() -> Iterator[Finding]:
     """Checks that each receipt has its task, ACCEPTED event and audit entry, unless retention may have deleted them."""
-    # Each of these is the time before which retention may have deleted that kind of row.
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
     audit_from = submissions_audited_from()
@@ -248,8 +243,7 @@ class _Waiter(NamedTuple):
 def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
     """Describes the fault if a blocked task of the key comes before a claimable one.
 
-    It compares the last claimable task with the first blocked one. One statement reads both, from one snapshot. It is
-    no fault if a recheck of the key is scheduled, because the recheck puts the tasks into the right lanes.
+    One statement reads both, from one snapshot. It is no fault if a recheck of the key is scheduled.
     """
     select = (
         "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"

@@ -6,9 +6,6 @@ from typing import Final
 from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL
 from tasks_app.domain.upkeep.checks import Finding, walk
 
-# These imported conditions are about the task `t`:
-# - `KEEPS_PLACE_SQL`: it is unfinished, or it is a dead letter that halts its sequence.
-# - `IS_BEHIND_SQL`: it still waits for an earlier task of its sequence.
 # The sequence `s` with the head `t` is outdated if it has no recheck scheduled, and one of these is true:
 # - The head should have left the sequence.
 # - The head still waits, although no task is before it.
@@ -27,7 +24,6 @@ def check() -> Iterator[Finding]:
 
 
 def _check_tasks() -> Iterator[Finding]:
-    # `walk` runs the query for one range of IDs at a time, and fills the two `%s` with the bounds of the range.
     tasks = walk(
         f"SELECT t.task_id, t.state, {KEEPS_PLACE_SQL}, s.head_id,"
         f" {IS_BEHIND_SQL} OR t.state = 'FAILED', s.recheck_at FROM orbit_task t"

@@ -1,8 +1,12 @@
 """Deletes rows that are older than their retention period, in small batches, while Orbit is running.
 
-`registry` lists the kinds of rows with their periods, and names the functions that find and delete each. `batches`
-deletes the expired rows of one kind, at the speed that `pacing` allows. `rounds` does that for one kind after another,
-and `progress` stores how far it got. See docs/internals/decisions/retention.md.
+A *kind* is the rows with one retention period, and `registry.py` lists them. A row has *expired* if it is from before
+the *cutoff* (the present minus the period) and nothing needs it; that is unrelated to the state EXPIRED. Succeeded
+tasks are deleted *early*, after `ORBIT_RETAIN_SUCCEEDED`.
+
+A *batch* reads the next rows of a kind, and deletes the expired ones in one transaction, in *chunks*. A *round* does
+that for every kind, and skips what earlier rounds have read. Twice a day it is a *revisit*, which reads again the rows
+that had to stay. See docs/internals/decisions/retention.md.
 """
 
 from tasks_app.domain.upkeep.retention.batches import run

@@ -1,7 +1,5 @@
 """Deletes the expired rows of one kind, in batches that hold their locks only briefly.
 
-A batch reads the next rows, and deletes the expired ones in one transaction. It deletes them in *chunks* of a few rows,
-and commits early if its time runs out. A row has expired if it is from before the *cutoff* and nothing needs it.
 
 Batches are timed with a `WorkClock`, which leaves out network round trips. A smaller batch needs just as many of them,
 so a distant database would otherwise shrink the batches for no gain.
@@ -68,7 +66,6 @@ class _BatchRunner:
         self._first_chunk_rows = pacing.CHUNK_ROWS_MIN
 
     def run_batch(self, after: Any) -> Batch:
-        """Reads the rows that follow the ID `after`, and deletes as many of the expired ones as time allows."""
         clock = WorkClock()
         found = self._find(after, clock)
         expired_rows = len(found.expired_ids)
@@ -85,7 +82,6 @@ class _BatchRunner:
         if self._kind.save_position and continue_after is not None and not self._dry_run:
             self._kind.save_position(continue_after)
 
-        # Size the next read by how long it would have taken to delete all the expired rows of this one.
         self._read_rows = pacing.rows_of_next_read(self._read_rows, took=seconds_for_all_expired)
         # A row that was tried but not deleted, for example because it was locked, must be read again later.
         needs_revisit = found.needs_revisit or deletion.deleted_rows != deletion.tried_rows
@@ -112,7 +108,6 @@ class _BatchRunner:
         return deletion
 
     def _delete_in_chunks(self, row_ids: Sequence[Any], clock: WorkClock, tx: Tx) -> _Deletion:
-        """Deletes one chunk of the rows, and then further ones for as long as there is time."""
         locked_at = time.monotonic()
         began_at = chunk_began_at = clock.seconds()
         chunk_rows = self._first_chunk_rows

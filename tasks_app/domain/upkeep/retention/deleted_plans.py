@@ -1,4 +1,4 @@
-"""Deletes the schedules (plans) that users have deleted, with their stored versions, which contain payloads."""
+"""Deletes the plans that users have deleted, with their stored versions, which contain payloads."""
 
 from collections.abc import Sequence
 
@@ -11,11 +11,7 @@ from tasks_app.models import Plan, PlanFiring, PlanVersion
 
 
 def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the plans that were deleted before `cutoff` and have no firings, the records of their runs.
-
-    A firing is kept while its task is unfinished, and a deleted plan gets no new firings, so a plan without any is no
-    longer needed.
-    """
+    """Finds the deleted plans without firings. A firing is kept while its task is unfinished."""
     has_firings = Exists(PlanFiring.objects.filter(plan_id=OuterRef("pk")))
     expired = Plan.objects.filter(~has_firings, pk__gt=after, deleted_at__lt=cutoff).order_by("pk")
     plan_ids = list(expired.values_list("pk", flat=True)[:size])
@@ -24,7 +20,6 @@ def find(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def delete(tx: Tx, plan_ids: Sequence[str], cutoff: int) -> int:
-    """Deletes the plans that are not locked, with their versions, and returns their number."""
     locked = list(with_ids(Plan, plan_ids).select_for_update(skip_locked=True).values_list("pk", flat=True))
     PlanVersion.objects.filter(plan_id__in=locked).delete()
     return Plan.objects.filter(pk__in=locked).delete()[0]

@@ -1,8 +1,7 @@
 """Deletes the records of generated idempotency keys early, once their succeeded tasks have been deleted.
 
-Succeeded tasks are deleted *early*: after `ORBIT_RETAIN_SUCCEEDED`, which is usually shorter than the period of other
-tasks. An idempotency record normally stays much longer, in case the caller repeats its key. But if the caller gave no
-key, the SDK generated one, and no later call will use it. Its record can go with the task:
+An idempotency record normally outlasts its task, in case the caller repeats its key. But no later call will use a key
+that the SDK generated, so its record can go with the task:
 
 - A *direct* key came straight to Orbit, without an outbox. Retention finds its record with `find_generated_keys`.
 - An *outbox* key belongs to an entry, which a relay may send again weeks later. So its record stays until the relay
@@ -30,10 +29,7 @@ GENERATED_KEYS: Final = "generated keys"  # the name of their kind in retention
 
 
 def find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the records of direct keys whose tasks were deleted early, among the `size` records after the ID `after`.
-
-    Only records from before the time `cutoff` are read. If generated keys have no period of their own, it finds none.
-    """
+    """Finds the records of direct keys whose tasks were deleted early."""
     days = short_history.generated_key_days()
     if days is None:
         return Found([], continue_after=None)
@@ -76,7 +72,6 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
 
 
 def _records_visible_to(principal: Principal, keys: Sequence[str]) -> list[IdempotencyRecord]:
-    """Returns the records of the submissions with these keys, in the queues that the caller's credential may use."""
     with_keys = IdempotencyRecord.objects.filter(
         namespace_id=principal.namespace_id, operation=Operation.TASK_SUBMIT, idempotency_key__in=keys
     )
@@ -87,9 +82,8 @@ def _records_visible_to(principal: Principal, keys: Sequence[str]) -> list[Idemp
 def _floor_of_early_deletions(succeeded_days: int) -> str:
     """Returns the ID above which a missing task counts as succeeded and deleted early.
 
-    If other tasks are kept for 30 days, for example, a missing task that was created 10 days ago must have succeeded.
-    One from 40 days ago may have failed, so its key stays for the usual period. If succeeded tasks are kept at least as
-    long as the others, there is no such bound, and every missing task counts.
+    A missing task from before the general period may have failed, so its key stays for the usual period. If succeeded
+    tasks are kept at least as long as the others, there is no such bound.
     """
     tasks_days = settings.ORBIT.retain_tasks_days
     if succeeded_days >= tasks_days:
@@ -98,6 +92,5 @@ def _floor_of_early_deletions(succeeded_days: int) -> str:
 
 
 def _deleted_tasks(task_ids: Collection[str], *, above: str) -> set[str]:
-    """Returns those IDs greater than `above` whose tasks no longer exist."""
     recent = {task_id for task_id in task_ids if task_id > above}
     return recent - set(with_ids(Task, recent).values_list("pk", flat=True))

@@ -1,8 +1,4 @@
-"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters.
-
-Retention calls `find_tasks` to read the `size` tasks after the ID `after`, and passes the expired ones to
-`delete_tasks`. `cutoff` is the time at which the retention period begins: only a task that ended earlier can expire.
-"""
+"""Finds and deletes the tasks that ended more than `ORBIT_RETAIN_TASKS` ago, and the expired dead letters."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -39,7 +35,7 @@ def dead_letters_days() -> int:
 
 def find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Finds the expired tasks that no replay, sequence, parent or descendant still needs."""
-    now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)  # the cutoff plus the period, usually the present
+    now_us = assumed_now(cutoff, settings.ORBIT.retain_tasks_days)
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, continue_after = queries.oldest_rows(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     tasks = [_OldTask(*row) for row in rows]
@@ -88,10 +84,7 @@ def _halting_a_sequence(tasks: Sequence[_OldTask]) -> set[str]:
 
 
 def _first_within_attempt_limit(tasks: Sequence[_OldTask]) -> list[str]:
-    """Returns the IDs of the first tasks that together have at most `ROWS_MAX` attempts, and always at least one ID.
-
-    One statement deletes the attempts of all these tasks, and it must stay short.
-    """
+    """Limits a batch to `ROWS_MAX` attempts, because one statement deletes them all. Returns at least one ID."""
     task_ids: list[str] = []
     attempts = 0
     for task in tasks:
@@ -106,7 +99,6 @@ def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
     """Leaves out the children whose results may be read again: by an unfinished parent, or by a parent's replay."""
     parents = dict(Child.objects.filter(child_id__in=task_ids).values_list("child_id", "parent_id"))
     with_parent_ids = [(task_id, parents.get(task_id)) for task_id in task_ids]
-    # This returns the first ID of each pair whose second task, here the parent, has ended or does not exist.
     without_unfinished_parent = queries.of_ended_tasks(with_parent_ids, as_of=now_us)
     # If a parent has steps and ended without success, its replay would read its children and their replays. They stay.
     all_parents = workflow_children.parents_of_replays(task_ids) | parents
@@ -114,10 +106,7 @@ def _not_needed_by_parents(task_ids: Sequence[str], now_us: int) -> list[str]:
 
 
 def find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the tasks that should have been deleted by now, for `overdue.is_behind`.
-
-    It leaves out the replayed tasks. Such a task had to stay until its replay was deleted, perhaps only just now.
-    """
+    """Leaves out the replayed tasks, which had to stay until their replays were deleted, perhaps only just now."""
     found = find_tasks(tx, after, cutoff, size)
     never_replayed = with_ids(Task, found.expired_ids).filter(replayed_as=None)
     return Found(list(never_replayed.values_list("pk", flat=True)), found.continue_after)

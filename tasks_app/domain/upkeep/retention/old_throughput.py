@@ -1,7 +1,4 @@
-"""Finds and deletes old throughput figures.
-
-A span is the stretch of time that one row sums up. It is identified by its length and its beginning.
-"""
+"""Finds and deletes old throughput figures. A span, the time that one row sums up, is its length and beginning."""
 
 from collections.abc import Sequence
 from typing import Any

@@ -12,11 +12,7 @@ READ_SIZES: Final = (READ_ROWS_MIN, *[ROWS_MAX] * 10)
 
 
 def is_behind(kind: Kind) -> bool:
-    """Whether one of the oldest rows could have been deleted a day ago.
-
-    A `Kind` is a set of rows with one retention period, such as events. Its `find` reads a batch, and returns the
-    expired rows. Some kinds have a `find_overdue` for this check, for example to omit tasks that a replay has retained.
-    """
+    """Whether one of the oldest rows could have been deleted a day ago."""
     yesterdays_cutoff = cutoff_of(kind.days() + 1)
     find = kind.find_overdue or kind.find
     after = kind.start_after

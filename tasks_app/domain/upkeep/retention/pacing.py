@@ -1,7 +1,6 @@
 """Decides how many rows a batch of retention reads and deletes, and how long to pause after it.
 
-A batch reads some rows, and deletes the expired ones in one transaction. It deletes them in chunks and looks at the
-clock after each, so that it can commit early if the database is slow. Each size follows from the last measured speed.
+A batch reads the clock after each chunk, so that it can commit early. Each size follows from the last measured speed.
 """
 
 from typing import Final
@@ -34,7 +33,6 @@ def rows_of_next_chunk(rows: int, *, took: float, left: float) -> int:
 
 
 def _rows_within_target(rows: int, took: float) -> int:
-    """Scales `rows` to `BATCH_SECONDS_TARGET`. If 100 rows took 80 ms, for example, then 50 rows take 40 ms."""
     return round(rows * BATCH_SECONDS_TARGET / took) if took > 0 else ROWS_MAX
 
 

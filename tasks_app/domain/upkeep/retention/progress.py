@@ -1,9 +1,4 @@
-"""Lets one process at a time run retention, and stores how far it got for the process that takes over.
-
-Retention deletes old rows in the order of their IDs. Some are old enough but have to stay, such as an unfinished task.
-Each round begins where the last one stopped, so it does not read those rows again. Twice a day, a *revisit* returns to
-them, to see whether they have expired since.
-"""
+"""Lets one process at a time run retention, and stores how far it got for the process that takes over."""
 
 import json
 import secrets
@@ -96,10 +91,7 @@ class Lease:
         self._renewed_at = 0.0
 
     def take(self, *, from_others: bool = False) -> Progress | None:
-        """Takes the lease and returns the stored progress, or None if another process holds the lease.
-
-        With `from_others`, it takes the lease from that process.
-        """
+        """Returns the stored progress, or None if another process holds the lease and `from_others` is false."""
         row = RetentionProgress.objects.filter(pk=_ONLY_ROW_ID).first() or self._create_row()
         now_us = database_now_us()
         # A lease that ends later than this was written before the clock was set back, and is ignored.

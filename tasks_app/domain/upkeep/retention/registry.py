@@ -22,11 +22,8 @@ cancels           AUDIT                     the creation of the standing cancel
 bulk              AUDIT                     the confirmation of the bulk operation
 throughput        two weeks at most         the start of the measured time
 
-The rows are idempotency records (receipts, generated keys), the records of a schedule's runs (firings), deleted
-schedules (plans), debounce groups (bursts), and calls that joined an existing task by its unique key (joined calls).
-
-A `Kind` has a name, a function that returns its period in days, and the functions that find and delete its expired
-rows. Its `Scan` says whether a round continues where the last one stopped; by default it starts at the first row.
+Receipts and generated keys are idempotency records, bursts are debounce groups, and joined calls are those that joined
+an existing task by its unique key.
 """
 
 from collections.abc import Sequence

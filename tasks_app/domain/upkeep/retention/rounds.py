@@ -1,8 +1,4 @@
-"""Runs retention in rounds. A round deletes the expired rows of every kind, and skips what earlier rounds have read.
-
-Some of the skipped rows had to stay, such as an unfinished task, and may expire later. So twice a day a round is a
-*revisit*, which goes back to read them again. `progress.py` stores the positions.
-"""
+"""Runs retention in rounds, and keeps each kind's positions in `progress.py` up to date."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -17,8 +13,7 @@ from tasks_app.domain.upkeep.retention.progress import LEASE_SECONDS, Lease, Pro
 from tasks_app.domain.upkeep.retention.registry import kinds
 from tasks_app.instants import US_PER_SECOND
 
-# A round starts this much before the last one's cutoff. A task that was created a minute before that cutoff and ran for
-# two minutes had not expired yet, and would otherwise have to wait for a revisit.
+# A round starts this much before the last one's cutoff, so that a task that was running then need not await a revisit.
 OVERLAP_US: Final = 600 * US_PER_SECOND
 
 
@@ -42,7 +37,6 @@ class Retention:
         return True
 
     def _new_round(self) -> Iterator[Batch]:
-        """Yields the batches of all kinds, for as long as this process has the lease."""
         progress = self._lease.take()
         if progress is None:  # Another process runs retention.
             return

@@ -1,7 +1,4 @@
-"""Decides how long succeeded tasks are kept, which is usually shorter than other tasks, and notes which are gone.
-
-`succeeded_tasks.py` and `generated_keys.py` do the deleting.
-"""
+"""Decides how long succeeded tasks are kept, which is usually shorter than other tasks, and notes which are gone."""
 
 from django.conf import settings
 

@@ -1,9 +1,4 @@
-"""Finds and deletes the rows that expire by their age, or by the end of one task, or by both.
-
-`registry.py` builds kinds of retention from these functions. A kind's `find` reads the `size` rows after the ID
-`after`, and returns the expired ones and the ID to continue after. Retention passes those rows to the kind's `delete`.
-`cutoff` is the present time minus the kind's period, and `assumed_now` adds the period again.
-"""
+"""Finds and deletes the rows that expire by their age, or by the end of one task, or by both."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -94,10 +89,7 @@ def _following_unfinished_task(task_ids: Sequence[str]) -> set[str]:
 
 
 def _of_tasks_ended_before(rows: Sequence[Row], cutoff: int, kept_states: Sequence[str]) -> list[str]:
-    """Takes pairs of a row's ID and a task's ID, and returns the rows whose task ended before the cutoff or is gone.
-
-    A task in one of `kept_states` keeps its row.
-    """
+    """Takes (row ID, task ID) pairs. Returns the rows whose task is gone, or ended in time and not in `kept_states`."""
     tasks = with_ids(Task, [task_id for _, task_id in rows if task_id is not None])
     kept = set(tasks.filter(~Q(finished_at__lt=cutoff) | Q(state__in=kept_states)).values_list("pk", flat=True))
     return [row_id for row_id, task_id in rows if task_id not in kept]

@@ -43,7 +43,6 @@ def submissions_audited_from() -> int:
 
 
 def _stored_position() -> str:
-    """Returns the ID of the last audit entry that was searched."""
     return AuditPosition.objects.values_list("audit_id", flat=True).first() or BEFORE_ALL_IDS
 
 
@@ -51,8 +50,7 @@ def save_position(audit_id: str) -> None:
     """Stores the position. It never moves back, because another server may be further ahead."""
 
     def save(tx: Tx) -> None:
-        # The table has one row, with the ID 1. If the update changes nothing, that row is either missing or further
-        # ahead. The insert creates it in the first case, and is ignored in the second.
+        # If the update changes nothing, the only row is either missing, or further ahead and the insert is ignored.
         if not AuditPosition.objects.filter(position_id=1, audit_id__lt=audit_id).update(audit_id=audit_id):
             AuditPosition.objects.bulk_create([AuditPosition(position_id=1, audit_id=audit_id)], ignore_conflicts=True)
 

@@ -1,9 +1,4 @@
-"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries.
-
-Retention calls `find_succeeded` to read the `size` tasks after the ID `after`, and passes the expired ones to
-`delete_succeeded`. `cutoff` is the present time minus that period. `short_history` works out the period, which is None
-if succeeded tasks are kept like all others, and stores the highest ID that was deleted early.
-"""
+"""Deletes succeeded tasks early, after `ORBIT_RETAIN_SUCCEEDED`, together with their events and audit entries."""
 
 from collections.abc import Collection, Sequence
 from typing import Final
@@ -53,11 +48,7 @@ def find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Finds the succeeded tasks that should have been deleted by now, for `overdue.is_behind`.
-
-    That caller makes only a few reads, and the table begins with weeks of failed tasks. So the first read, whose
-    `after` is empty, starts after the newest succeeded task that was deleted.
-    """
+    """Starts after the newest succeeded task that was deleted, because the table begins with weeks of failed tasks."""
     return find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
 
@@ -85,7 +76,6 @@ def _needed_attention(task_ids: Collection[str]) -> set[str]:
 
 
 def _still_needed(tx: Tx, parent_by_task: dict[str, str | None], cutoff: int) -> set[str]:
-    """Returns the tasks that must stay for now, because of a parent, a descendant or a webhook."""
     if not parent_by_task:
         return set()
     return {
@@ -117,7 +107,6 @@ def _needed_by_children(tx: Tx, task_ids: Collection[str], cutoff: int) -> list[
 
 
 def _needed_by_webhooks(task_ids: Collection[str]) -> list[str]:
-    """Returns the tasks whose success a webhook has yet to report."""
     if not Webhook.objects.exists():
         return []
     successes = list(_events(task_ids).filter(state=TaskState.SUCCEEDED).defer("data"))

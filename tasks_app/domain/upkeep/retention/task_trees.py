@@ -99,7 +99,6 @@ def _remaining_ancestors(nearest: Mapping[str, Ancestor], deleted_ids: Collectio
 
 
 def _link_descendants(tx: Tx, ancestors: Mapping[str, Ancestor]) -> None:
-    """Links the tasks below the deleted ones to the remaining ancestors."""
     # A succeeded task cannot be replayed, so without descendants it has nothing left to cancel.
     rows = tasks_below(tx, ancestors, "t.task_id", where=f"t.state <> 'SUCCEEDED' OR {_HAS_LINKS}")
     links = [

@@ -1,7 +1,6 @@
 """Decides which expired child tasks retention must keep, because a replay of their workflow would read them.
 
-A workflow is a task that has recorded steps or signals. *Expired* here means past the retention period, and does not
-refer to the state EXPIRED.
+A workflow is a task that has recorded steps or signals.
 """
 
 from collections.abc import Sequence
@@ -39,11 +38,9 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
 def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
     """Returns the parent's ID for each of the tasks that is a replay of a child task.
 
-    Suppose that the child C of the parent P failed, and was replayed as C2. If P had ended by then, no `Child` row
-    links C2 to P. So this follows the replays back to C, and uses the row of C.
+    If the parent had ended before the replay, no `Child` row links the two, so this uses the row of the original.
     """
     first_originals = {}
-    # A chain is the task, the task that it replays, the task that that one replays, and so on.
     for task_id, chain in chains(task_ids, "replayed_from").items():
         if len(chain) > 1:
             first_originals[task_id] = chain[-1]

@@ -25,7 +25,6 @@ _ADVICE = "For a fixed interval, use schedule.interval_ms."
 
 
 def step_warnings(expression: str) -> list[str]:
-    """Return one warning for each misleading step of an expression that the server has accepted."""
     parts = expression.split()
     if len(parts) != len(_FIELDS):  # a nickname such as @daily
         return []

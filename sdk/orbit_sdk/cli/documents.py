@@ -33,7 +33,6 @@ def parse_json(data: bytes | str, what: str, *, numbers: Numbers = Numbers.LITER
 
 
 def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
-    """Return the idempotency key and the task of a file, which has an item, or a task that needs `--key`."""
     plain, literal = _parse_twice(_read_bytes(path), _name(path))
     _check_object(plain, _name(path))
     if plain.keys() & _ITEM_MEMBERS:
@@ -117,7 +116,6 @@ def _is_item(line: bytes) -> bool:
 
 
 def _item(plain: Any, literal: Any, prefix: str) -> BatchItem:
-    """Read `{"idempotency_key", "task"}`. Messages put `prefix` before the name of a member."""
     place = prefix.rstrip(".: ")
     _check_object(plain, place)
     if plain.keys() != _ITEM_MEMBERS:

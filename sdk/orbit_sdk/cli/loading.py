@@ -17,7 +17,6 @@ _SETTINGS = "DJANGO_SETTINGS_MODULE"
 
 
 def load_worker_target(spec: str) -> App | Worker:
-    """Import the App or Worker at `module:attribute`. Without an attribute, try `app` and then `worker`."""
     module_name, _, attribute = spec.partition(":")
     module = _import(module_name)
     names = [attribute] if attribute else ["app", "worker"]
@@ -29,7 +28,6 @@ def load_worker_target(spec: str) -> App | Worker:
 
 
 def load_task(spec: str) -> AppTask[Any, Any]:
-    """Import the App task at `package.module.task` or `module:task`."""
     module_name, _, attribute = spec.partition(":") if ":" in spec else spec.rpartition(".")
     if not module_name or not attribute:
         raise BadParameter(f"{spec}: expected module.task")
@@ -47,7 +45,6 @@ def load_task(spec: str) -> AppTask[Any, Any]:
 
 
 def _import(name: str) -> Any:
-    """Import a module of the user's, after setting up Django if it is configured. Common mistakes are usage errors."""
     if not name or name.startswith(".") or "/" in name or "\\" in name:
         raise BadParameter(f"{name!r} is not a module name: write shop.tasks for the file shop/tasks.py")
     here = str(Path.cwd())

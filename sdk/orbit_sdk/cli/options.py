@@ -46,7 +46,7 @@ Children = Annotated[
         show_default=False,
     ),
 ]
-TagFilter = Annotated[list[str] | None, Option("--tag", help="Only tasks with this tag.")]  # Read it with `one_tag`.
+TagFilter = Annotated[list[str] | None, Option("--tag", help="Only tasks with this tag.")]
 Limit = Annotated[int, Option(min=1, max=200)]
 Cursor = Annotated[str | None, Option(help="Cursor from the previous page.")]
 NewPriority = Annotated[int | None, Option(help="New priority (default: unchanged).")]

@@ -54,7 +54,6 @@ def root(
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Print the version.")
     ] = False,
 ) -> None:
-    # Typer calls this before every command. `context.obj` is the `project` that `run` has passed, or None.
     session.start(json=json, timeout=timeout, project=context.obj)
 
 
@@ -88,7 +87,6 @@ app = _create_app("Set ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN).", 
 
 
 def run(arguments: Sequence[str], project: Project | None = None) -> int:
-    """Run one command line and return its exit code. With a `project`, use its server instead of the environment's."""
     try:
         _check_encoding(arguments)
         if project is None:
@@ -131,7 +129,6 @@ def _with_json_first(arguments: Sequence[str]) -> list[str]:
 
 
 def _print_error(error: OrbitError) -> None:
-    """Print the error on standard error. A `_Refusal` is one that the server has sent, with a code and details."""
     if not session.json:
         details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
         lines = [f"orbit: {error}", *(f"  {detail.get('field')}: {detail.get('reason')}" for detail in details)]

@@ -54,19 +54,15 @@ class _RecordingTransport:
 
 
 class _FirstPageClient(OrbitClient):
-    """A client whose lists end after their first page."""
-
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
         """Fetch one page. This replaces the method through which all of the client's lists follow their cursors."""
         return iter(self.call(call).items if call else ())
 
 
 class Session:
-    """One run of the command. With `json`, the output is for programs."""
-
     def start(self, *, json: bool, timeout: float, project: Project | None = None) -> None:
         """Begin a run. The root command calls this before any other command, in place of a constructor."""
-        vars(self).clear()  # Drop the cached properties of an earlier run in this process.
+        vars(self).clear()
         self.json = json
         self.timeout = timeout
         self.project = project
@@ -86,7 +82,6 @@ class Session:
         return with_queue_lookup(credentials, timeout=self.timeout)
 
     def queue_name(self, queue_id: str) -> str:
-        """The name of a queue for display, or its id if the credential cannot find it out."""
         name = self.credentials.queue_name(queue_id)  # This is the ID itself if the credentials do not list it.
         is_in_credentials = name != queue_id
         if is_in_credentials or self.json:
@@ -107,7 +102,6 @@ class Session:
 
     @cached_property
     def _names_in_orbit(self) -> dict[str, str] | None:
-        """The names of the visible queues by ID, or None if they cannot be listed."""
         # This uses its own client, because a request through `self.client` would replace `last_data`.
         with OrbitClient.from_credentials(self.credentials, timeout=self.timeout) as client:
             try:
@@ -155,7 +149,6 @@ class Session:
                 print("\t".join(map(cell_text, row)))
 
     def show_page(self, headers: Sequence[str], rows: Rows) -> None:
-        """Like `show_table`, followed by the cursor of the next page."""
         self.show_table(headers, rows)
         if not self.json and (cursor := self.last_data.get("next_cursor")) is not None:
             self.line(f"more: --cursor {cursor}")
@@ -164,7 +157,6 @@ class Session:
         self.console.print(Text(escape_text(text)), soft_wrap=True)
 
     def warn(self, message: str) -> None:
-        """Print a warning on standard error; with `--json`, as an object."""
         if self.json:
             print_json({"warning": {"message": message}}, sys.stderr)
         else:

@@ -39,7 +39,6 @@ def render_table(headers: Sequence[str], rows: Iterable[Sequence[object]], *, wi
 
 
 def _block(headers: Sequence[str], row: Sequence[str]) -> Group:
-    """The first cell as a heading, and below it the others that are not empty."""
     rest = [f"{header} {cell}" for header, cell in zip(headers[1:], row[1:], strict=True) if cell not in ("", NOTHING)]
     heading = Text(row[0], style="bold", overflow="fold")
     return Group(heading, Padding(Text(" · ".join(rest), overflow="fold"), (0, 0, 0, _GAP)))

@@ -18,7 +18,6 @@ _CANCELLATIONS = (EventType.CANCEL_REQUESTED, EventType.CANCELED)
 
 
 def open_step(task: Task) -> str | None:
-    """The name of the step that started and has no result, if there is one and the credential may read it."""
     if task.contents_hidden:
         return None
     steps = _read("an open step", lambda: session.client.task_steps(task.task_id))
@@ -34,7 +33,7 @@ def continue_command(task: Task, step: str) -> str:
 
 def lost_worker(task: Task) -> str | None:
     """Describes how the task's last attempt was lost, or that it still runs without a lease. None if neither holds."""
-    if not _may_have_lost_attempt(task):  # This saves a request.
+    if not _may_have_lost_attempt(task):
         return None
     attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
     if not attempts:
@@ -93,7 +92,6 @@ def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:
 
 
 def cancel_reason(task: Task) -> str | None:
-    """The reason that was given when the task was canceled, if there is one and the credential may read it."""
     is_canceled = task.state is TaskState.CANCELED or task.cancel_requested
     if not is_canceled or task.contents_hidden:
         return None

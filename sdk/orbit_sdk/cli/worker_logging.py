@@ -9,7 +9,6 @@ from orbit_sdk.worker.reporting.json_output import use_json_output
 
 
 def set_up_logging(*, as_json: bool) -> None:
-    """Set up logging in this process, and register the same setup for each child process that it starts."""
     _set_up_process(as_json=as_json)
     repeat_in_children(_set_up_process, as_json=as_json)
 

@@ -101,8 +101,8 @@ class Suspended(BaseException):
     def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
         self.retry_of = retry_of  # The failure that is retried after this wait, if any.
-        # True if the worker delays the task, such as for a Celery rate limit, and the task has not asked to wait. It
-        # then still counts as due, so that a worker with `--burst` waits for it.
+        # The worker, not the task, asks for the wait, as for a Celery rate limit. A worker with `--burst` then waits
+        # for it.
         self.is_postponed = is_postponed
         super().__init__(f"waits for {dict(wait)}")
 
@@ -170,8 +170,7 @@ class Report:
     retry_after_ms: int | None = None
     wait: str | None = None
     retry_requested: bool = False  # The handler raised Retry, or an exception that its `retry_on` lists.
-    is_postponed: bool = False  # See `Suspended.is_postponed`.
-    # These two describe a Snooze.
+    is_postponed: bool = False
     snooze_ms: int | None = None
     hold: str | None = None
 
@@ -200,10 +199,7 @@ _SUCCEEDED_WITHOUT_RESULT = Report("SUCCEEDED")
 
 
 def report_of_result(result: Any) -> Report:
-    """Return SUCCEEDED with `result`, or FAILED if the result cannot be sent.
-
-    That failure is not retryable, because the work itself is done.
-    """
+    """Return SUCCEEDED, or FAILED if the result cannot be sent. That is final, because the work is done."""
     if result is None:
         return _SUCCEEDED_WITHOUT_RESULT
     try:
@@ -259,8 +255,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
         return failure(error.code, error.message, details=error.details, retryable=error.retryable)
     code = type(error).__name__
     details = {"traceback": truncated_traceback(error)} if with_traceback else None
-    # The children's outcomes and the time-out of `ctx.wait_for` are recorded as steps. A retry would read those
-    # records, and fail in the same way.
+    # A retry would read the recorded outcomes or timeout, and fail in the same way.
     would_recur = isinstance(error, ChildFailed | WaitTimeout)
     return failure(code, text_of(error), details=details, retryable=not would_recur)
 
@@ -279,7 +274,6 @@ def _report_of_unknown(error: Unknown, *, with_traceback: bool) -> Report:
 
 
 def _report_of_wait(suspended: Suspended) -> Report:
-    """Return a WAITING report, with the error if the wait is the backoff before a retry."""
     wait, cause = encode_text(suspended.wait), suspended.retry_of
     if cause is None:
         return Report("WAITING", wait=wait, is_postponed=suspended.is_postponed)
@@ -296,7 +290,6 @@ def _retry_message(retry: Retry) -> str:
 
 
 def failure(code: str, message: str, *, retryable: bool, details: Any = None) -> Report:
-    """Return a FAILED report whose message and details are within Orbit's limits."""
     code, message = _clean_code(code), clean_message(message)
     return Report("FAILED", code=code, message=message, details=_details(details), retryable=bool(retryable))
 
@@ -317,7 +310,6 @@ def _clean_code(code: object) -> str:
 
 
 def _details(details: Any) -> str | None:
-    """Return an error's details as JSON text, or a note if they are too large or cannot be encoded."""
     if details is None:
         return None
     try:
@@ -352,7 +344,6 @@ def clean_message(message: object) -> str:
 
 
 def truncated_traceback(error: BaseException) -> str:
-    """Return the traceback, without the worker's own frames at its start, cut to its last 16 KiB."""
     frames = error.__traceback__
     while frames is not None and frames.tb_next is not None and frames.tb_frame.f_code.co_filename.startswith(_PACKAGE):
         frames = frames.tb_next

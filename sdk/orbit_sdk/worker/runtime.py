@@ -45,7 +45,7 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 
 TICK_SECONDS = 0.2
-# The least number of ticks during one lease. A renewal is due after a third of the lease, and must not be sent late.
+# A renewal is due after a third of the lease, and must not be sent late.
 _TICKS_PER_LEASE_MIN = 15
 # A hand-back frees the task's resource key, so another task with the key could start while this one is half done.
 # A task with a resource key therefore first gets this share of the drain timeout to finish.
@@ -58,10 +58,10 @@ class RuntimeSettings:
 
     drain_timeout: float
     with_traceback: bool
-    decimals: bool  # Whether JSON fractions are decoded as Decimal.
+    decimals: bool
     pools: Mapping[str, PoolOptions] = field(default_factory=dict)  # by handler version, for those with their own pool
     before_connecting: Callable[[], None] | None = None  # runs in a thread, once the pools are ready
-    while_draining: Callable[[], None] = lambda: None  # called at each tick of a drain
+    while_draining: Callable[[], None] = lambda: None
 
 
 class Runtime:
@@ -149,12 +149,11 @@ class Runtime:
         Raises WorkerRefused and WorkerStuck.
         """
         self._events.start()
-        # Until the guard is closed, the subprocesses that tasks start are killed if this process ends.
         orphan_guard = guard_against_orphans()
         ticker = asyncio.ensure_future(self._tick())
         ticker.add_done_callback(self._exit_if_crashed)
         try:
-            with guarded_forks():  # A process that a handler forks drops the worker's sockets and signal handlers.
+            with guarded_forks():
                 await self._prepare()
                 await self._link.run()
                 await self.shutdown.wait_for_observers()
@@ -179,7 +178,6 @@ class Runtime:
         return len(unfinished)
 
     async def _prepare(self) -> None:
-        """Wait for the pools' child processes, and then call `before_connecting`, unless a drain begins first."""
         starting = [child for pool in self._pools for child in pool.fill()]
         while not all(child.done() for child in starting):
             if self.protocol.draining:
@@ -201,16 +199,13 @@ class Runtime:
     # -- Controls, which must be called in the event loop
 
     def stop(self) -> None:
-        """Drain and exit. A second call exits immediately."""
         self.shutdown.stop()
 
     def drain(self) -> None:
-        """Drain and exit. Unlike `stop`, a second call does not cut the drain short."""
         self.shutdown.drain()
 
     @property
     def drain_ends_at(self) -> float | None:
-        """When the drain times out, on the clock of leases. None before a drain."""
         return self.shutdown.drain_ends_at
 
     @drain_ends_at.setter
@@ -231,7 +226,6 @@ class Runtime:
     # -- Tasks and callbacks in the event loop
 
     async def _tick(self) -> None:
-        """Run the timers for renewals, heartbeats, lease expiry and dead connections."""
         while True:
             self._blockages.report_stall()
             now = elapsed()
@@ -263,7 +257,7 @@ class Runtime:
     def _is_idle(self) -> bool:
         """Whether the tick may slow down, because only health checks, heartbeats and idle child processes need it."""
         protocol, connection = self.protocol, self.protocol.connection
-        if self._attempts:  # A handler or its observers are running.
+        if self._attempts:
             return False
         if any(protocol.slots):  # The worker has an offer, or an attempt whose result is not acknowledged.
             return False
@@ -271,14 +265,13 @@ class Runtime:
             return False
         if connection.announced_reserve:  # It prefetches tasks. The tick must reduce that once no more tasks finish.
             return False
-        if not connection.is_established or elapsed() < connection.retry_at:  # It is reconnecting or backing off.
+        if not connection.is_established or elapsed() < connection.retry_at:
             return False
         if self.intake.is_loop_blocked:  # The tick must notice when the loop of the coroutine handlers runs again.
             return False
         return not protocol.draining
 
     async def _rest_for(self, seconds: float) -> None:
-        """Sleep for `seconds`, or until `wake` is called."""
         self._rest = asyncio.Event()
         timer = self.loop.call_later(seconds, self.wake)
         try:
@@ -291,7 +284,7 @@ class Runtime:
         self._blockages.report_stall()  # First, so that the log can still name the handler that caused a stall.
         self._inbox.forward_updates()
         self._attempts.report_ended()
-        self.protocol.slots.unready = sum(pool.unready for pool in self._pools)  # children that are still starting
+        self.protocol.slots.unready = sum(pool.unready for pool in self._pools)
         self.shutdown.check_limits()  # Begin to drain at `--max-tasks` or `--max-memory`, before slots are refilled.
         self._link.wake_writer()
 

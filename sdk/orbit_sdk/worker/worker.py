@@ -117,10 +117,9 @@ class Worker:
         if isinstance(self.credentials, DiscoveredCredentials):
             self.find_nodes = self.credentials.nodes.urls
             self.credentials = self.credentials.for_running_node()
-        self.on_beat: Callable[[Beat], None] = lambda beat: None  # Reports to a supervisor or a health check.
+        self.on_beat: Callable[[Beat], None] = lambda beat: None
         self._recycling: Recycling | None = None  # Set in a supervised process.
-        self._runtime: Runtime | None = None  # Set while the worker runs.
-        # The background thread of `start`, and what its run raised or returned, for `join`.
+        self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
         self._unfinished = 0
@@ -408,7 +407,7 @@ def _knowing_queues(credentials: Credentials, queues: Sequence[str]) -> Credenti
 def _knowing_queue(credentials: Credentials, queue: str) -> Credentials:
     with suppress(UnknownQueue):
         _queue_id_with_retries(credentials, queue)
-        return credentials  # They know the queue already.
+        return credentials
     # This copy asks Orbit for a name that it lacks, and remembers the answer in its `queues`.
     with_lookup = with_queue_lookup(credentials)
     try:
@@ -433,7 +432,7 @@ def _queue_id_with_retries(credentials: Credentials, queue: str) -> str:
 
 
 def _check_libraries() -> None:
-    warn(python.untested_version())  # This does nothing on a tested version.
+    warn(python.untested_version())
     expect(python.WORKER_NAMES)
     expect(optional.names_in_use())
     if is_in_a_django_project():

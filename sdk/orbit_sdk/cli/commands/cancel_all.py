@@ -93,11 +93,9 @@ def report_refused(task_ids: Sequence[str]) -> None:
 
 
 def _other_effects(states: list[TaskState] | None, *, children: bool, has_parent: bool) -> Iterator[str]:
-    """Yield a warning for each effect of the cancellation that the count of matching tasks does not show."""
     if children:
         yield "descendants would be canceled too, and are not counted unless they match"
-    # The filter also cancels tasks that arrive later from a Django project's outbox. Those have no parent, and are
-    # SCHEDULED or READY on arrival. Without `states`, the filter matches every unfinished state.
+    # Tasks that arrive later from an outbox have no parent, and are SCHEDULED or READY.
     matches_arriving_state = not states or TaskState.SCHEDULED in states or TaskState.READY in states
     if matches_arriving_state and not has_parent:
         yield "matching tasks that are still in an outbox would be canceled too, and are not counted"

@@ -21,7 +21,6 @@ app = Typer(help="Manage plans (schedules that submit tasks).", no_args_is_help=
 
 
 def _plan_id(id_or_name: str) -> str:
-    """Return the ID of the plan with this ID or name. An ID may be in upper case or end in a line break."""
     if is_id(normalized_id(id_or_name)):
         return normalized_id(id_or_name)
     for plan in session.client.list_plans(page_size=200):

@@ -90,7 +90,6 @@ def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
 
 
 def _backlogs(found: Status) -> str:
-    """One line for each queue, such as `email: P9=3 P5=12 P0=104`."""
     lines = []
     for queue, stats in found:
         backlogs = [f"P{priority}={count}" for priority, count in stats.backlog_by_priority.items() if count]
@@ -182,7 +181,6 @@ def limits(
 
 
 def _given_limits(**options: str | None) -> dict[str, Any]:
-    """Parse the limit options into the client's arguments. Omitted ones are left out, and `none` becomes None."""
     given = {}
     for name, text in options.items():
         parse = parse_rate if name.endswith("_rate") else parse_count

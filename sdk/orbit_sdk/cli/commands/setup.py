@@ -71,7 +71,6 @@ def doctor() -> None:
 
 
 def _examine() -> Iterator[Finding]:
-    """Run the checks of `doctor` in order, and skip those that depend on one that failed."""
     yield Finding("python", f"{platform.python_version()}, orbit-sdk {VERSION}")
     try:
         credentials = session.credentials
@@ -101,7 +100,6 @@ def _credentials(credentials: Credentials) -> Finding:
 
 
 def _node(credentials: Credentials) -> Iterator[Finding]:
-    """Check that the server is ready, and then that its clock agrees with this machine's."""
     try:
         response = _get(credentials, "/readyz")
     except (ConfigError, httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
@@ -170,7 +168,6 @@ def _get(credentials: Credentials, path: str) -> httpx2.Response:
 
 
 def _permissions() -> Finding:
-    """Check that the server accepts the credential, by listing the queues."""
     try:
         queues = sum(1 for _ in session.client.list_queues(page_size=200))
     except PermissionDenied:

@@ -62,7 +62,7 @@ def call(
     positional, named = parse_json(args, "--args"), parse_json(kwargs, "--kwargs")
     if not isinstance(positional, list) or not isinstance(named, dict):
         raise BadParameter("--args must be a JSON array and --kwargs a JSON object")
-    app_task.app.config.checked_priority(priority, "--priority")  # It raises ConfigError if that is out of range.
+    app_task.app.config.checked_priority(priority, "--priority")
     try:
         request = app_task.request(positional, named, priority=priority, **options)
     except TypeError as error:
@@ -105,7 +105,7 @@ def _key_options(
     fairness_key: str | None, debounce_key: str | None, wait_ms: int | None, max_wait_ms: int | None
 ) -> dict[str, Any]:
     if fairness_key is not None:
-        checked_name(fairness_key, "--fairness-key")  # It raises ConfigError for an invalid name.
+        checked_name(fairness_key, "--fairness-key")
     debounce = None
     if debounce_key is not None and wait_ms is not None:
         if max_wait_ms is not None and max_wait_ms < wait_ms:
@@ -150,7 +150,6 @@ def batch_row(item: BatchItemResult) -> tuple[object, ...]:
 
 
 def batch_exit_code(items: Sequence[BatchItemResult]) -> ExitCode:
-    # `to_repeat` means that the item's outcome is unknown or that it was not attempted, so it must be sent again.
     if any(item.to_repeat for item in items):
         return ExitCode.UNKNOWN
     return ExitCode.REFUSED if any(item.status is BatchStatus.REJECTED for item in items) else ExitCode.OK

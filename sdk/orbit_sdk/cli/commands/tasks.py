@@ -128,14 +128,12 @@ def _details(error: dict[str, Any]) -> str | None:
 
 
 def _end_of_wait(waiting: Waiting | None) -> str | None:
-    """What ends a wait that has no timeout: `after signal approved`."""
     detail = waiting.detail if waiting and isinstance(waiting.detail, dict) else {}
     conditions = describe_wait(detail.get("signals", ()), children="children_left" in detail)
     return f"after {conditions}" if conditions else None
 
 
 def _wait_reason(waiting: Waiting) -> str:
-    """Format why the task waits, with the details: `BEHIND_OTHERS (ahead 7, more false)`."""
     details = waiting.detail.items() if isinstance(waiting.detail, dict) else ()
     words = ", ".join(f"{name} {value if isinstance(value, str) else encode_text(value)}" for name, value in details)
     return f"{waiting.reason} ({words})" if words else waiting.reason
@@ -257,7 +255,7 @@ def attempts(task_id: TaskId) -> None:
 
 
 def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
-    late = attempt.late_report  # what the worker reported after the attempt had already ended
+    late = attempt.late_report
     state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
     # An attempt ends as WAITING when its task pauses. If it also has an error, the pause is for a retry.
     if attempt.state == "WAITING" and attempt.error is not None:
@@ -276,7 +274,6 @@ def tree(task_id: TaskId) -> None:
     """Show a task and its descendants."""
 
     def subtree(task: TaskSummary) -> dict[str, Any]:
-        # The list has the newest child first, and the tree has the oldest first.
         children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=_PAGE_SIZE))
         return {"task": task.raw, "children": [subtree(child) for child in reversed(children)]}
 
@@ -315,8 +312,7 @@ def logs(
         if session.json:
             session.show_json()
             return
-        # Each request returns the whole log so far, except for the oldest lines, which the server drops from a long
-        # log. The new lines are therefore counted from the end.
+        # The server drops the oldest lines of a long log, so the new lines are counted from the end.
         lines = [line for log in attempt_logs for line in log.text.split("\n")[:-1]]
         written_count = len(lines) + sum(log.dropped_lines for log in attempt_logs)
         new_count = written_count - shown_count

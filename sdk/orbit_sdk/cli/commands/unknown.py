@@ -111,11 +111,10 @@ def _warn_of_open_steps(tasks: Sequence[UnknownTask], decision: Decision) -> Non
 def _select(
     matching: Iterable[UnknownTask], task_ids: Sequence[str], *, include_automatic: bool
 ) -> tuple[list[UnknownTask], list[SkippedTask]]:
-    """Return the tasks to resolve, and those that are left out. Without `task_ids`, consider all of `matching`."""
     by_id = {task.task_id: task for task in matching}
     selected, left_out = [], []
     candidate_ids = task_ids or list(by_id)
-    for task_id in dict.fromkeys(map(normalized_id, candidate_ids)):  # in order, and without duplicates
+    for task_id in dict.fromkeys(map(normalized_id, candidate_ids)):
         if (task := by_id.get(task_id)) is None:
             left_out.append(SkippedTask(task_id, "NOT_FOUND", "no matching UNKNOWN task has this ID"))
         elif task.needs_operator or include_automatic:
@@ -158,7 +157,6 @@ def _show_result(resolved: Sequence[str], skipped: Sequence[SkippedTask]) -> Non
 
 
 def _show_groups(tasks: Sequence[UnknownTask]) -> None:
-    """Print one row for each pair of incident and handler."""
     groups: dict[tuple[str, str], list[UnknownTask]] = defaultdict(list)
     for task in tasks:
         groups[task.incident_id, task.handler].append(task)

@@ -91,14 +91,14 @@ def worker(
     else:
         task_worker = app_or_worker
 
-    unfinished = 0  # the number of attempts that the drain has left unfinished
+    unfinished = 0
     if supervised is not None:
         unfinished = _run_as_child(supervised, task_worker, burst=burst)
     else:
         with (
-            restarting_when_stuck(command),  # It replaces this process if the worker's threads are stuck.
+            restarting_when_stuck(command),
             serving_health(health_addr) as health,
-            health.watching(worker=True, relay=False),  # Readiness depends on the worker alone.
+            health.watching(worker=True, relay=False),
             _burst_of(task_worker, app, health) if burst else nullcontext() as burst_run,
         ):
             if options.need_supervisor:
@@ -110,13 +110,12 @@ def worker(
 
 
 def _command_for_copies() -> list[str]:
-    if session.project is not None:  # The command runs as `manage.py orbit_cli`, and the copy needs the project too.
+    if session.project is not None:
         return list(session.project.command_line())
     return [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
 
 
 def _run_alone(task_worker: Worker, health: Health, burst_run: Burst | None) -> int:
-    """Run the worker in this process, and return the number of attempts left unfinished."""
     task_worker.on_beat = health.record_beat
     if burst_run is not None:
         task_worker.background.append(partial(burst_run.run, drain=task_worker.drain))
@@ -142,7 +141,6 @@ def _run_as_supervisor(
 
 
 def _run_as_child(supervised: SupervisedProcess, task_worker: Worker, *, burst: bool) -> int:
-    """Run the worker for a supervisor, and return the number of attempts left unfinished."""
     if burst:
         take_shared_name(task_worker)
     return supervised.run(task_worker, json=session.json)

@@ -65,10 +65,10 @@ class Connector:
         self._find_nodes = find_nodes
         self._on_credentials = on_credentials
         self._log_event = log_event
-        self._tried_urls: set[str] = set()  # Since the last `welcome`.
+        self._tried_urls: set[str] = set()
         self._reachable = True  # False once an outage was logged, so that it is logged only once.
         self._old_urls: set[str] = set()  # The servers that were logged as too old, since the last `welcome`.
-        self._violations = 0  # Consecutive protocol errors.
+        self._violations = 0
 
     async def open(self) -> ClientConnection:
         """Connect to the chosen server. Raises ConnectionFailure, or ConfigError for an unusable proxy."""
@@ -142,10 +142,7 @@ class Connector:
             self._log_event("node_too_old", url=url, version=MIN_SERVER_VERSION)
 
     async def choose_node(self) -> None:
-        """Switch to a server that has not been tried yet, if the worker can look servers up.
-
-        The listed servers are tried in turn, because one that was killed stays listed for a while.
-        """
+        """Try the listed servers in turn, because one that was killed stays listed for a while."""
         if self._find_nodes is None:
             return
         try:
@@ -214,8 +211,6 @@ def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
 
 
 class _Connect(connect):
-    """The client of `websockets`, with Orbit's handling of redirects."""
-
     def process_redirect(self, exc: Exception) -> Exception | str:
         """Return the URL to follow, or `exc` to refuse a redirect that is invalid or leads to a login page."""
         try:

@@ -27,8 +27,7 @@ from orbit_sdk.worker.session.protocol import State, WorkerProtocol
 
 SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is presumed dead.
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
-# If the worker has abandoned an attempt, the server sends `drained` only once that attempt's lease has expired. So a
-# worker with nothing left to do waits only this long for the message.
+# The server sends `drained` only once an abandoned attempt's lease has expired, so the wait is limited.
 DRAINED_SECONDS = 1.0
 HANDSHAKE_POLL_SECONDS = 0.2
 _NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, going away, and a restart.
@@ -52,12 +51,12 @@ class Link:
         self._on_frame = on_frame
         self._on_writer_done = on_writer_done
         self._loop = asyncio.get_running_loop()
-        self._frames_due = asyncio.Event()  # Wakes the writer.
+        self._frames_due = asyncio.Event()
         self._review_timer: asyncio.TimerHandle | None = None
         self._exiting = asyncio.Event()
         self._connection: ClientConnection | None = None
-        self._sending_since: float | None = None  # when the writer's current send began
-        self._awaits_drained = False  # True once the timer for DRAINED_SECONDS has been started.
+        self._sending_since: float | None = None
+        self._awaits_drained = False
 
     async def run(self) -> None:
         """Stay connected until the worker has drained or `exit` is called. Raises WorkerRefused."""
@@ -67,7 +66,6 @@ class Link:
                 await self._serve_connection()
                 failures = 0
             except ConnectionFailure as failure:
-                # The backoff starts over if the lost connection had been established.
                 failures = 1 if self._protocol.connection.is_established else failures + 1
                 self._connector.on_failure(failure)
             finally:
@@ -88,7 +86,6 @@ class Link:
         self._frames_due.set()
 
     def reconnect(self) -> None:
-        """Drop the connection, so that `run` opens another with a new `hello`."""
         if self._connection is None:
             # A handshake with the outdated `hello` may be in progress. Wait for that connection, and then drop it.
             self._loop.call_later(HANDSHAKE_POLL_SECONDS, self.reconnect)
@@ -96,7 +93,6 @@ class Link:
             self._abort_connection()
 
     def exit(self) -> None:
-        """Make the writer close the connection, and `run` return."""
         self._exiting.set()
         self._frames_due.set()
         self._loop.call_later(CLOSE_SECONDS, self._abort_connection)  # In case the closing handshake hangs.
@@ -189,7 +185,6 @@ class Link:
                 self._limit_wait_for_drained()
 
     def _limit_wait_for_drained(self) -> None:
-        """Exit in DRAINED_SECONDS, if only the server's message `drained` is still missing."""
         is_drain_acknowledged = self._protocol.state is State.DRAIN_ACKNOWLEDGED
         if is_drain_acknowledged and self._protocol.idle and not self._awaits_drained:
             self._awaits_drained = True
@@ -198,7 +193,7 @@ class Link:
     def _schedule_review(self) -> None:
         """Wake the writer when the protocol next reviews its reserve, which it does not do during a backoff."""
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
-        if self._review_timer is None and review_at < math.inf:  # Infinity means that no review is planned.
+        if self._review_timer is None and review_at < math.inf:
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)
 
     def _on_review_due(self) -> None:

@@ -35,12 +35,12 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
-_thread = threading.local()  # Its attribute `connections` is the thread's `_ThreadConnections`.
+_thread = threading.local()
 # Inside `borrowed_connections`, the number of atomic blocks that its caller had open, by alias.
 _borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
 # The aliases on which that caller was in a transaction of any kind.
 _borrowed_transactions: ContextVar[frozenset[str]] = ContextVar("orbit_borrowed_transactions", default=frozenset())
-_known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
+_known: weakref.WeakSet[Any] = weakref.WeakSet()
 _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
 
 
@@ -104,7 +104,6 @@ def has_own_transaction() -> bool:
 
 
 def _has_left_autocommit(connection: Any, borrowed_transactions: frozenset[str]) -> bool:
-    """Whether the task has begun a transaction, even without `atomic`, such as by turning autocommit off."""
     began_in_autocommit = connection.alias not in borrowed_transactions and connection.settings_dict["AUTOCOMMIT"]
     return began_in_autocommit and _is_in_transaction(connection)
 
@@ -152,8 +151,7 @@ class _ThreadConnections:
 
     @staticmethod
     def _close(by_alias: dict[str, Any], pid: int, thread_id: int) -> None:
-        # A fork discards the other threads, which runs their finalizers in the new process. The connections still
-        # belong to the parent, so they must stay open.
+        # A fork runs the finalizers of the other threads, but their connections still belong to the parent.
         if pid != os.getpid():
             _inherited.append(by_alias)
             return
@@ -200,15 +198,11 @@ def is_in_a_django_project() -> bool:
 
 
 def known_connections() -> list[Any]:
-    """Return the connections that were opened since the first task began, in any thread."""
     return members_of(_known)  # This copy is safe even while another thread adds a connection.
 
 
 def disown(inherited: list[Any]) -> None:
-    """In a forked process, make Django forget the parent's connections, so that queries open new ones.
-
-    They are kept in `_inherited` and never closed, because closing one would end the parent's database session.
-    """
+    """In a forked process, make Django forget the parent's connections, so that queries open new ones."""
     _inherited.extend(inherited)
     # Django is made to forget its pools too. Otherwise new connections would take the parent's sessions from them.
     _inherited.extend(take_pools())
@@ -224,7 +218,6 @@ def disown(inherited: list[Any]) -> None:
 
 
 def _connections() -> Any:
-    """Return `django.db.connections`, or None unless Django is set up."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
         return None
@@ -232,7 +225,6 @@ def _connections() -> Any:
 
 
 def _remember(connection: Any, **signal_arguments: Any) -> None:
-    """Note a connection, so that it is closed when its thread ends and left alone after a fork."""
     _known.add(connection)
     if not hasattr(_thread, "connections"):
         _thread.connections = _ThreadConnections()
@@ -247,15 +239,11 @@ def _watch_new_connections() -> None:
 
 @cache
 def _remember_new_connections(signals: ModuleType) -> None:
-    """Connect the signal, only once."""
     signals.connection_created.connect(_remember, dispatch_uid=__name__)
 
 
 def reset_connections(*, keeps_own: bool = False) -> None:
-    """Roll back what this thread's connections have left open, and close those that are broken or too old.
-
-    See `fresh_connections` for `keeps_own`.
-    """
+    """Roll back what this thread's connections have left open, and close those that are broken or too old."""
     connections = _connections()
     if connections is None:
         return
@@ -272,13 +260,12 @@ def reset_connections(*, keeps_own: bool = False) -> None:
 
 
 def _reset(connection: Any, keeps_own: bool) -> bool:
-    """Reset one connection, and return whether the next task can use this connection object."""
     connection.queries_log.clear()
     guard = guard_of(connection)
     if guard is not None:
-        guard.between_tasks()  # This closes a failed connection, and has the next query check a surviving one.
+        guard.between_tasks()
         if keeps_own and not (guard.is_used_by_project or guard.is_in_transaction or connection.errors_occurred):
-            return True  # Only Orbit has used it, and it is clean, so it stays open whatever its age.
+            return True
     if not connection.in_atomic_block:
         connection.close_if_unusable_or_obsolete()
         if connection.autocommit and _is_in_transaction(connection):  # The task has run BEGIN in plain SQL.

@@ -27,7 +27,6 @@ _FULL_CODES = (1040, 1203, 1226)
 
 
 def descriptor_of(session: Any) -> int | None:
-    """Return the session's socket, or None if the session is closed or its driver does not reveal the socket."""
     if is_closed(session):
         return None
     owner = owner_of_descriptor(session)  # PyMySQL's socket object, or the session itself with other drivers

@@ -30,23 +30,23 @@ from orbit_sdk.worker.databases.sockets import watchdog
 from orbit_sdk.worker.reporting.events import logger
 
 RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statements
-# The limit for Orbit's own statements doubles after each cut in a row. A statement that is merely slow can then finish,
-# and few abandoned statements pile up in the database while they wait for a lock.
+# The limit for own statements doubles after each cut in a row, so that a slow one can finish, and few abandoned ones
+# pile up behind a lock.
 DOUBLINGS_MAX = 4
 CHECK_SECONDS = 3.0  # how long a session counts as working after its check
 # How long a task waits for a connection. It is below the default lease and drain timeout, because a task that outlasts
 # those can end with an unknown outcome.
 TASK_WAIT_SECONDS = 25.0
-RECONNECT_SECONDS = 0.5  # between two tries of a task that waits for a connection
+RECONNECT_SECONDS = 0.5
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
-_is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)  # true inside `own_statements`
+_is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
 # Inside `waiting_for_database`, the function that says whether the task was cancelled. With None, nobody waits.
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
-_failed_at: dict[str, float] = {}  # by alias; see `last_failure`
+_failed_at: dict[str, float] = {}
 _write_refused_at: dict[str, float] = {}  # by alias
-_empty_pools: dict[str, Any] = {}  # by alias; see `empty_pool`
+_empty_pools: dict[str, Any] = {}
 
 
 class Failure(NamedTuple):
@@ -57,7 +57,6 @@ class Failure(NamedTuple):
 
 
 def guard_connections() -> None:
-    """Guard this thread's connections, and those that any thread of the process creates from now on."""
     connections = import_module("django.db").connections
     guard_new_connections(connections)
     for connection in connections.all(initialized_only=True):
@@ -66,7 +65,6 @@ def guard_connections() -> None:
 
 @cache
 def guard_new_connections(connections: Any) -> None:
-    """Make `connections` put a guard on each connection that it creates. Repeated calls do nothing."""
     create = connections.create_connection
 
     def create_connection(alias: str) -> Any:
@@ -107,7 +105,6 @@ def own_statements() -> Iterator[None]:
 
 @contextmanager
 def project_statements() -> Iterator[None]:
-    """Suspend `own_statements` for a block that calls the project's code."""
     reset_token = _is_own.set(False)
     try:
         yield
@@ -146,7 +143,6 @@ def last_failure(alias: str) -> float:
 
 
 def has_refused_writes(alias: str) -> bool:
-    """Whether the database has ever refused a write of this process, for instance because it was read-only."""
     return alias in _write_refused_at
 
 
@@ -190,7 +186,7 @@ class Guard:
         self._is_check_due = False
         self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
-        self._doublings = 0  # of RESPONSE_SECONDS
+        self._doublings = 0
         # False while the session has run only own statements. It then has its original settings, and may stay open.
         self.is_used_by_project = True
         self._install()
@@ -216,7 +212,6 @@ class Guard:
         return bool(connection.in_atomic_block or (connection.connection is not None and not connection.autocommit))
 
     def between_tasks(self) -> None:
-        """Finish the previous task's work, and make the next statement check the session first."""
         self.end_work()
         self._is_check_due = True
         self.has_served_task = False
@@ -270,7 +265,6 @@ class Guard:
 
     @contextmanager
     def _limited(self, session: Any) -> Iterator[None]:
-        """Cut the session if the block takes longer than RESPONSE_SECONDS."""
         request = Request(drivers.descriptor_of(session), RESPONSE_SECONDS)
         watchdog.watch(request)
         try:
@@ -310,7 +304,6 @@ class Guard:
         return session
 
     def _connect_with_waiting(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
-        """Return a session. A task that may wait keeps trying while the database is unreachable or still read-only."""
         waits_until = time.monotonic() + TASK_WAIT_SECONDS
         while True:
             try:
@@ -327,10 +320,9 @@ class Guard:
             time.sleep(RECONNECT_SECONDS)
 
     def _mark_failed_connect(self, error: Exception, waits_until: float) -> None:
-        """Mark the error of a failed connect with a `Failure`, which says whether waiting has already been tried.
+        """Mark the error of a failed connect with a `Failure`. One after waiting counts as proof of an outage.
 
-        `outages.py` takes a failure after waiting as proof of an outage. A pool has always waited before it fails. But
-        if any of its sessions is in use, the pool may just be exhausted, so its wait does not count.
+        A pool's wait does not count if any of its sessions is in use, because it may just be exhausted.
         """
         pool = self._pool
         if pool is None:
@@ -359,7 +351,6 @@ class Guard:
         return is_read_only
 
     def _working_session(self, connect: Callable[[], Any]) -> Any:
-        """Return a new session, or one from the pool. Pooled sessions that fail their check are replaced."""
         pool = self._pool
         if pool is None:
             session = connect()
@@ -406,7 +397,7 @@ class Guard:
         is_due = self._is_check_due
         self._is_check_due = False
         is_first_query_of_task = not self.has_served_task and not _is_own.get()
-        if is_first_query_of_task:  # The session may have died since Orbit's own statements.
+        if is_first_query_of_task:
             is_due = True
             self.has_served_task = True
         if is_due and session is not None and not self.is_in_transaction and not self._works(session):

@@ -10,7 +10,7 @@ from contextlib import closing
 
 from orbit_sdk.worker.databases import drivers, guard
 
-_POOL_SECONDS = 1.0  # how long a check waits for a session from the pool
+_POOL_SECONDS = 1.0
 _worked_at: dict[str, float] = {}  # by alias, when a check last found the database usable
 _unusable_at: dict[str, float] = {}  # by alias, when a check last found an outage
 
@@ -21,11 +21,7 @@ def is_suspected(alias: str) -> bool:
 
 
 def is_unusable(alias: str) -> bool:
-    """Whether the database has an outage.
-
-    If a connection has failed since the last check, this opens a new one to find out. An outage that it finds is
-    assumed to last for CHECK_SECONDS, so that not every task tries to connect.
-    """
+    """Whether the database has an outage. One is assumed to last CHECK_SECONDS, so that not every task connects."""
     if not is_suspected(alias):
         return False
     now = time.monotonic()
@@ -48,14 +44,13 @@ def is_caused_by_outage(error: BaseException, alias: str) -> bool:
 
 
 def _accepts_work(alias: str) -> bool:
-    """Open a new session outside the pool, and return whether tasks could use the database."""
     connection = sys.modules["django.db"].connections.create_connection(alias)
     options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
     connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}  # A pool may just be busy.
     guard.guard_of(connection)  # This installs the guard, which limits the time for connecting.
     try:
         with (
-            guard.own_statements(),  # This gives each statement a time limit.
+            guard.own_statements(),
             closing(connection.get_new_connection(connection.get_connection_params())) as session,
         ):
             connection.connection = session

@@ -22,15 +22,11 @@ def pool_of(connection: Any) -> Any:
 
 
 def note_user(connection: Any) -> None:
-    """Remember that this connection takes its sessions from its pool, for `is_in_use`."""
     _users[connection] = pool_of(connection)
 
 
 def is_in_use(pool: Any) -> bool:
-    """Whether any thread uses one of the pool's sessions.
-
-    The pool's own statistics cannot tell, because they also count the sessions that it has yet to open.
-    """
+    """Whether any thread uses one of the pool's sessions. Its own statistics also count unopened ones."""
     # `keyrefs` returns a list, so other threads can add connections during the loop.
     for reference in _users.keyrefs():
         user = reference()
@@ -62,8 +58,6 @@ def limit_health_check(pool: Any, seconds_max: float) -> None:
 
 @dataclass(frozen=True)
 class _LimitedCheck:
-    """A pool's health check that gives up after `seconds_max`, and then has all the pool's sessions replaced."""
-
     pool: Any
     check: Callable[[Any], None]
     seconds_max: float

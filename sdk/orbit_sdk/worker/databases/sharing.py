@@ -16,8 +16,7 @@ from orbit_sdk.worker.databases import drivers, sockets
 from orbit_sdk.worker.databases.guard import guard_of
 
 WAIT_SECONDS_MAX = 0.25
-# Tasks open new connections, so the jobs must notice if the database begins to refuse logins. A connection that stayed
-# open would hide that, so the shared one is replaced at this age.
+# A connection that stayed open would hide that the database refuses the logins of tasks, so it is replaced at this age.
 AGE_SECONDS_MAX = 30.0
 
 
@@ -30,8 +29,8 @@ class SharedConnection:
         self._lock = threading.Lock()  # The borrower holds it from `_take` until `_give_back`.
         self._shared: Any = None
         self._expires_at = 0.0
-        self._displaced: Any = None  # the borrower's own connection
-        self._borrower: int | None = None  # the ID of the thread that uses the shared connection
+        self._displaced: Any = None
+        self._borrower: int | None = None
 
     @contextmanager
     def borrowed(self) -> Iterator[None]:
@@ -64,7 +63,6 @@ class SharedConnection:
                 self._lock.release()
 
     def _take(self, own: Any) -> None:
-        """Put the shared connection in the place of this thread's `own`, unless another job keeps it for too long."""
         if not self._lock.acquire(timeout=WAIT_SECONDS_MAX):
             return
         self._borrower = threading.get_ident()
@@ -88,8 +86,7 @@ class SharedConnection:
             guard = None if self._shared is None else guard_of(self._shared)
             if guard is not None:
                 guard.end_work()
-                # Only a clean connection is passed on. If the project's code has used it, for instance in a hook, that
-                # code may have changed the session's settings.
+                # The project's code, such as a hook, may have changed the session's settings.
                 if guard.is_in_transaction or guard.is_used_by_project or self._shared.errors_occurred:
                     self._discard()
         finally:
@@ -103,8 +100,7 @@ class SharedConnection:
 
 
 def _is_replaceable(connection: Any) -> bool:
-    """Whether the shared connection may take the place of this one: it is in autocommit mode, and has no pool."""
-    guard = guard_of(connection)  # None unless the project's database is PostgreSQL or MySQL
+    guard = guard_of(connection)
     settings = connection.settings_dict
     if guard is None or guard.is_in_transaction:
         return False

@@ -20,7 +20,7 @@ def enable_keepalive(descriptor: int | None) -> None:
     """Make the kernel close the connection if the server's machine vanishes while a response is awaited."""
     if sys.platform != "linux" or descriptor is None:
         return
-    with borrowed_socket(descriptor) as sock:  # The descriptor stays open after the block.
+    with borrowed_socket(descriptor) as sock:
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)

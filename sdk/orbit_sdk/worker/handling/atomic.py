@@ -33,8 +33,7 @@ from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.step_options import StepFunction
 from orbit_sdk.worker.workflows.steps import Steps, Store
 
-# A worker with `--burst` exits once no task is due. A postponed task still counts as due for this many attempts, whose
-# pauses add up to about a minute. After that, such a worker exits without the task.
+# A postponed task counts as due for this many attempts, about a minute. A worker with `--burst` then exits without it.
 DUE_ATTEMPTS_MAX = 10
 PAUSE_SECONDS_MAX = 30  # A postponed task pauses for as many seconds as it has had attempts, up to this limit.
 
@@ -49,10 +48,7 @@ class CommitUnknown(RecordUnavailable):
 
 @dataclass(frozen=True, slots=True)
 class AtomicWork:
-    """A task, or one of its steps, in one attempt.
-
-    `ctx` is the attempt's context. `database` is the value of the option `atomic`: True, or a database's alias.
-    """
+    """A task, or one of its steps, in one attempt. `database` is True or a database's alias."""
 
     ctx: Parent
     database: bool | str
@@ -111,7 +107,6 @@ def run_atomic_task(
     except CommitUnknown as error:
         raise Unknown(error, code="COMMIT_UNKNOWN") from error
     except RecordUnavailable as error:
-        # If the function has not begun, waiting is always safe.
         cause = error.__cause__
         if has_begun and cause is not None and not may_repeat():
             # The task fails with the database's own error, whose chain of causes is kept.
@@ -130,10 +125,7 @@ def find_completion(database: bool | str, ctx: Parent, payload: object) -> Done 
 def atomic_step(
     ctx: Parent, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
 ) -> StepFunction:
-    """Wrap a step's function so that its writes and its result commit together. Raises ConfigError.
-
-    `store` converts the function's result to the form in which it is recorded.
-    """
+    """Wrap a step's function so that its writes and its result commit together. Raises ConfigError."""
     work = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name)
     records = require_records()
     if once:
@@ -180,7 +172,6 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
 
 
 def postponed(ctx: Caller, reason: object) -> Suspended:
-    """Return the exception that makes a task wait for its database."""
     until = format_instant(_postpone(ctx, reason))
     counts_as_due = ctx.attempt <= DUE_ATTEMPTS_MAX
     return Suspended({"until": until}, is_postponed=counts_as_due)
@@ -203,6 +194,6 @@ def _encoded(result: object) -> str:
 
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
     """Return a step's result as JSON text. Raises Fail at a limit that Orbit would check only after the commit."""
-    text = _encoded(marked(result))  # The marks let Decimals be read back as Decimals.
+    text = _encoded(marked(result))
     require_room(steps.done, f"step {name!r}", size=len(text.encode()))
     return text

@@ -19,8 +19,6 @@ from orbit_sdk.worker.workflows.children import Parent
 
 
 class Publication(NamedTuple):
-    """One call of `publish`: the child and its idempotency key."""
-
     key: str
     child: SubmitTask
 
@@ -63,7 +61,6 @@ def _submit(parent: Parent, key: str, child: SubmitTask) -> None:
 
 
 def _without_parent(parent: Parent, child: SubmitTask) -> SubmitTask:
-    """Return the child as a task of its own, with what it would have inherited."""
     fairness_key = child.fairness_key
     if fairness_key is None:
         with suppress(PermissionDenied):  # Offers lack the key, and a worker need not have `tasks:read`.

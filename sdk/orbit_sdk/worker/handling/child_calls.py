@@ -55,8 +55,6 @@ def publish_child(
 
 @dataclass(frozen=True, slots=True)
 class _Publication:
-    """One call of `ctx.publish`."""
-
     parent: CancellableParent
     child: SubmitTask
     check: CancelCheck
@@ -182,7 +180,6 @@ def _gather(
         read_outcomes=partial(call_publisher, parent, publisher.outcomes),
         strict=strict,
     )
-    # This submits the children unless an earlier attempt has, and suspends the task until all have ended.
     stored = yield from steps.gather(gather, check)
     outcomes = [with_restored_result(parent, child, outcome) for child, outcome in zip(children, stored, strict=True)]
     if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):

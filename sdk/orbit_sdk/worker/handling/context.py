@@ -83,20 +83,19 @@ class Context:
         self._report_progress = on_progress
         self._write_log = on_log
         self._steps: Steps | None = None  # set only for a handler with steps
-        self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function  # see `adapt_steps`
+        self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
         self._step_values = StepValues  # the class that converts a step's result to and from JSON
         self._step_retry: RetryPolicy | None = None  # the task's default for the retries of its steps
-        self._retry_on: tuple[type[BaseException], ...] | None = None  # the task's option of that name
+        self._retry_on: tuple[type[BaseException], ...] | None = None
         self._coroutine_steps = CoroutineSteps()
         # By a child's handler and version, the function with which `gather` restores the types of the child's result.
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}
         self._cancel_reason: str | None = None
-        self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
+        self._cancelled: threading.Event | None = None
         self._cancellation = Cancellation()
         self._child_keys = ChildKeys(task.task_id)
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
-        # `child` sets this to the child's handler, and `gather` clears it. If it is still set when the task succeeds,
-        # the worker warns that the child was never submitted.
+        # The handler of a child that `gather` has not received yet, for a warning if the task succeeds without it.
         self._ungathered: str | None = None
         self._lock = threading.Lock()
 
@@ -269,14 +268,14 @@ class Context:
 
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
         steps = self._require_steps()
-        if isinstance(name, str) and name in steps.done:  # An earlier attempt has recorded it, so it is skipped.
+        if isinstance(name, str) and name in steps.done:
             self._ungathered = None  # No warning: the skipped function may have gathered the child.
         elif not callable(function):
             raise not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         once = options.once
-        reconcile = options.declaration(name, args, kwargs)  # JSON for calling the reconcile function on any worker
+        reconcile = options.declaration(name, args, kwargs)
         retry = self._retry_of_step(name, options.retry)
         values = self._step_values(name, function)
         is_atomic = options.atomic is not False
@@ -296,7 +295,6 @@ class Context:
         return self._run(work())
 
     def _retry_of_step(self, name: str, given: object) -> StepRetry | None:
-        """Return how a step is retried: by its `given` option, or else by the task's default. None means never."""
         policy = self._step_retry if given is None else checked_retry(given, f"step {name!r}: retry")
         if policy is None:
             return None
@@ -404,7 +402,6 @@ class Context:
         """Raise if a handler that has returned had caught the exception that should have ended its attempt."""
         if self._steps is None:
             return
-        # This raises if the attempt must end for a worker's shutdown, a step's snooze or a step's next try.
         self._steps.raise_if_handed_back()
         if self._steps.wait:
             raise Fail(

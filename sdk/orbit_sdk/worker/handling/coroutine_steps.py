@@ -15,11 +15,9 @@ from orbit_sdk.worker.workflows.work import Work, aperform
 
 
 class CoroutineSteps:
-    """The coroutines that one context has returned to its handler."""
-
     def __init__(self) -> None:
         self._created: list[Coroutine[Any, Any, Any]] = []
-        self._running: set[asyncio.Future[None]] = set()  # One for each coroutine that has started and not ended.
+        self._running: set[asyncio.Future[None]] = set()
 
     def track(self, work: Work) -> Coroutine[Any, Any, Any]:
         coroutine = self._run_tracked(work)

@@ -58,10 +58,9 @@ def run_flow(ctx: Context, payload: Any) -> Any:
 
 
 def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
-    """Run a chain, a group or a chord in stages, and return its result. Nested flows are children of their own."""
     if "chain" in part:
         for stage, link in enumerate(part["chain"], start=1):
-            given = _run_stage(ctx, stage, [link], given)  # a list with the link's result
+            given = _run_stage(ctx, stage, [link], given)
         return given[0] if given else None
     if "group" in part:
         results = _run_stage(ctx, stage=1, parts=part["group"], given=given)
@@ -77,7 +76,6 @@ def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
 
 
 def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], given: Sequence[Any]) -> Any:
-    """Run parts in parallel, with the flow's deadline, and return their results."""
     ctx.raise_if_cancelled()
     expires_in_ms = None
     deadline = ctx.task.deadline_at
@@ -142,7 +140,6 @@ def _is_nested_flow(part: Mapping[str, Any]) -> bool:
 
 
 def _receiver(part: Mapping[str, Any]) -> str | None:
-    """Return the name of the first task in this part that receives the previous result, if any does."""
     if "handler" in part:
         return None if part.get("immutable") else str(part["handler"])
     if "chain" in part:

@@ -46,7 +46,6 @@ class Reconciler:
 
     @property
     def kind(self) -> str:
-        """The kind of inquiry that it answers."""
         return "ATOMIC" if self.atomic else "TASK"
 
     @property
@@ -56,14 +55,12 @@ class Reconciler:
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """A function for one handler name in one version."""
-
     name: str
     version: str
     function: Callable[..., Any]
     run_in: RunIn
     reader: Reader | None  # checks and converts the payload, if that is annotated
-    steps: bool = False  # records steps
+    steps: bool = False
     reconciler: Reconciler | None = None
     middleware: EnterMiddleware | None = None  # wraps the reconcile functions of its steps
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`.
@@ -93,11 +90,9 @@ class Handler:
 
 
 class Handlers:
-    """The handlers of a worker, by name and version."""
-
     def __init__(self) -> None:
         self._handlers: dict[tuple[str, str], Handler] = {}
-        self._announced_bytes = 0  # The size of their list in `hello`.
+        self._announced_bytes = 0
 
     def __len__(self) -> int:
         return len(self._handlers)
@@ -122,10 +117,7 @@ class Handlers:
         sensitive: bool = False,
         middleware: EnterMiddleware | None = None,
     ) -> Handler:
-        """Register a handler and return it.
-
-        Raises ConfigError for an invalid name, a wrong signature, or a name and version that are taken.
-        """
+        """Register a handler. Raises ConfigError for an invalid or taken name, or a wrong signature."""
         checked_name(name, "a handler's name")
         checked_name(version, "a handler's version")
         if (name, version) in self._handlers:
@@ -174,10 +166,7 @@ def _handler(
 
 
 def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
-    """Return the reader that checks a payload against the function's annotation, or None if it has none.
-
-    Raises ConfigError if the function cannot be called with a context and a payload.
-    """
+    """Return the reader of an annotated payload, or None. Raises ConfigError for a wrong signature."""
     positional = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
     parameters = [parameter for parameter in signature_of(function).parameters.values() if parameter.kind in positional]
     needed = [parameter for parameter in parameters if parameter.default is parameter.empty]
@@ -186,8 +175,7 @@ def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
         raise ConfigError(f"{name}: a handler must take two arguments, the context and the payload")
     if takes_any_number or parameters[1].annotation is parameters[1].empty:
         return None
-    # The function's other annotations may name classes that are imported only for type checkers, and would fail to
-    # resolve. So the payload's annotation is put on a class of its own, and resolved there.
+    # The function's other annotations may need imports that only type checkers make, so this one is resolved alone.
     holder = type("Holder", (), {"__annotations__": {"payload": parameters[1].annotation}})
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     try:

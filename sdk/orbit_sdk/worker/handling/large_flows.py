@@ -22,11 +22,7 @@ _RESULTS_OF: Final = "$orbit.results_of"
 
 
 class FlowTooLarge(PayloadTooLarge, InvalidRequest):
-    """A flow exceeds a limit.
-
-    For a payload that is too large, the server raises PayloadTooLarge and the outbox raises InvalidRequest. Programs
-    may catch either, so this is a subclass of both.
-    """
+    """A flow exceeds a limit. Programs may catch the server's error or the outbox's, so this subclasses both."""
 
     def __init__(self, field: str, reason: str) -> None:
         InvalidRequest.__init__(self, field, reason)
@@ -44,7 +40,6 @@ def is_larger(value: object, bytes_max: int) -> bool:
 
 
 def shortened(payload: dict[str, Any]) -> dict[str, Any]:
-    """Return the payload of a flow, in the short form if it is too large."""
     if not is_larger(payload, PAYLOAD_BYTES_MAX):
         return payload
     # By a task's handler and the names of its members: the template's index, and the template.
@@ -63,7 +58,6 @@ def shortened(payload: dict[str, Any]) -> dict[str, Any]:
 
 
 def expanded(flow: Mapping[str, Any]) -> Any:
-    """Return the ordinary form of a flow that may be short."""
 
     def expand(task: Sequence[Any]) -> dict[str, Any]:
         index, args, *members = task  # `members` is empty or has one dictionary, so `dict(*members)` suits both.
@@ -73,7 +67,6 @@ def expanded(flow: Mapping[str, Any]) -> Any:
 
 
 def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return a copy of a part in which each task, short or ordinary, is replaced by `convert(task)`."""
     is_task = isinstance(part, list) or "handler" in part
     if is_task:
         return convert(part)
@@ -87,19 +80,16 @@ def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def short_result(task_ids: Sequence[str]) -> dict[str, str]:
-    """Return the result of a group that refers to its tasks instead of containing their results."""
     return {_RESULTS_OF: packed(task_ids)}
 
 
 def has_short_result(result: object) -> bool:
-    """Whether a result is a short one, or a list with one at any depth."""
     if isinstance(result, list):
         return any(map(has_short_result, result))
     return isinstance(result, dict) and result.keys() == {_RESULTS_OF}
 
 
 def full_result(result: Any, client: Callable[[], OrbitClient]) -> Any:
-    """Replace each short result in a flow's result with the results of its parts."""
     if not has_short_result(result):
         return result
     if isinstance(result, dict):

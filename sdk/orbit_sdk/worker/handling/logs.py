@@ -21,7 +21,6 @@ writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", 
 
 
 def _line(level: int, message: str, error: BaseException | None = None) -> str:
-    """Format one entry of a task's log, with the arguments of a sensitive task masked."""
     if error is not None:
         message += "\n" + "".join(traceback.format_exception(error)).rstrip("\n")
     timestamp = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3]  # in milliseconds
@@ -36,8 +35,6 @@ def _exception_of(exc_info: object) -> BaseException | None:
 
 
 class ContextLog(logging.LoggerAdapter[logging.Logger]):
-    """The logger behind `ctx.log`."""
-
     def __init__(
         self,
         write: Callable[[str], None],
@@ -50,7 +47,6 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
         self._masking = masking
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        """Write a message of level INFO or higher to the task's log, and pass every message on to `logging`."""
         if level >= logging.INFO:
             error = _exception_of(kwargs.get("exc_info"))
             with errors_printed("writing to the task's log"), self._masking():

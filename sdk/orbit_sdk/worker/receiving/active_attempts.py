@@ -19,15 +19,13 @@ from orbit_sdk.worker.session.protocol import WorkerProtocol
 
 
 class ActiveAttempts:
-    """Starts and cancels handlers for `Runtime`, and passes their outcomes to the protocol."""
-
     def __init__(
         self, protocol: WorkerProtocol, runners: Runners, inbox: Inbox, lingering: LingeringAttempts, pulse: Pulse
     ) -> None:
         self._protocol = protocol
         self._runners = runners
         self._inbox = inbox
-        self._pulse = pulse  # It tells the supervisor by when the running attempts will have timed out.
+        self._pulse = pulse
         self.lingering = lingering
         self.stuck = stuck.StuckHandlers()
         self._run_in: dict[str, RunIn] = {}  # By attempt id, until the handler and its observers have ended.
@@ -40,7 +38,6 @@ class ActiveAttempts:
         return self._run_in.get(attempt.attempt_id)
 
     def running_handlers(self) -> list[str]:
-        """Return the names of the handlers whose outcome is not reported yet."""
         return sorted({context.task.handler for context in self._contexts.values()})
 
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
@@ -54,7 +51,6 @@ class ActiveAttempts:
         self._runners.submit(attempt, handler, context, busy=self._protocol.slots.running)
 
     def cancel(self, attempt: Attempt, reason: str) -> None:
-        """Ask a handler to stop, and watch whether it does."""
         context = self._contexts.get(attempt.attempt_id)
         if context is not None:
             # Orbit repeats a cancel with each renewal and step. That must not interrupt a coroutine that is undoing.
@@ -66,7 +62,6 @@ class ActiveAttempts:
                 self.stuck.watch(attempt)
 
     def report_ended(self) -> None:
-        """Report the attempts whose handlers and observers have returned, and retire any surplus threads."""
         for attempt, report in self._inbox.take_ended():
             run_in = self._run_in.pop(attempt.attempt_id, None)
             was_lingering = self.lingering.ended(attempt)
@@ -88,7 +83,6 @@ class ActiveAttempts:
                     self._runners.threads.replace_stuck()
 
     def abandon(self, attempt: Attempt) -> None:
-        """Reuse the slot of a stuck handler."""
         self._protocol.abandon(attempt)
         self._pulse.end(attempt.attempt_id)
         if self._run_in[attempt.attempt_id] is RunIn.THREAD:

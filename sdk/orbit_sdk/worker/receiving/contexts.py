@@ -58,8 +58,7 @@ class ContextFactory:
         return datetime.fromtimestamp(self._leases.server_time(elapsed()), UTC)
 
     def _should_hand_back(self, context: Context) -> bool:
-        # A hand-back is reported as WAITING, and Orbit ends a canceled task that reports WAITING. So a canceled task
-        # does not hand back, because it may still have work to undo.
+        # Orbit ends a canceled task that reports WAITING, as a hand-back does, although it may have work to undo.
         if context.cancel_reason is not None:
             return False
         return self._stopping.should_hand_back(elapsed(), has_resource_key=context.task.resource_key is not None)

@@ -27,7 +27,7 @@ class Inbox:
         self._loop = asyncio.get_running_loop()
         self._ended: deque[tuple[Attempt, Report | None]] = deque()
         self._steps: deque[StepReport] = deque()
-        self._progress: dict[Attempt, Progress] = {}  # The latest of each attempt, until the loop collects it.
+        self._progress: dict[Attempt, Progress] = {}
         self._log_lines: deque[tuple[Attempt, str]] = deque(maxlen=QUEUED_LOG_LINES_MAX)
         self._is_wake_up_pending = False
 
@@ -41,7 +41,6 @@ class Inbox:
     def report_step(
         self, attempt: Attempt, name: str, event: str, result: str | None, wait: str | None = None
     ) -> Future[None]:
-        """Queue a step's report, and return a future that is resolved when Orbit has committed it."""
         report = StepReport(attempt, name, event, result, wait)
         self._steps.append(report)
         self.wake()

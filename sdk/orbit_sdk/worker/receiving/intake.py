@@ -14,8 +14,6 @@ OBSERVERS_BLOCKED = "the log handlers, signal receivers or cleanup of finished t
 
 
 class Intake:
-    """Combines what the program has asked for with what the worker can run."""
-
     def __init__(
         self,
         protocol: WorkerProtocol,
@@ -31,10 +29,9 @@ class Intake:
         self._log_event = log_event
         self._profile = protocol.profile  # With all handlers, including those that are not announced at the moment.
         self._is_pause_requested = False
-        self.is_loop_blocked = False  # whether the event loop of the coroutine handlers is blocked
+        self.is_loop_blocked = False
 
     def pause(self, paused: bool) -> None:
-        """Pause or resume at the program's request."""
         if paused != self._is_pause_requested:
             self._is_pause_requested = paused
             self.update_pause()

@@ -105,7 +105,7 @@ _VARIANTS = {
     "left_to_its_lease": ("timeout", _TIMED_OUT + " and was abandoned"),
 }
 
-EVENTS_MAX = 10_000  # in an `EventQueue`
+EVENTS_MAX = 10_000
 FLUSH_SECONDS = 5.0
 _POLL_SECONDS = 0.005
 
@@ -122,7 +122,6 @@ class EventLog:
             self._emit(event, fields)
 
     def ignores(self, event: str) -> bool:
-        """Whether an event would be neither printed nor logged, so that it need not be queued."""
         return self.quiet and not logger.isEnabledFor(EVENTS[event][0])
 
     def _emit(self, event: str, fields: dict[str, Any]) -> None:
@@ -137,7 +136,6 @@ class EventLog:
             logger.log(level, _format(template, fields), extra={"orbit_event": event, "orbit_fields": fields})
 
     def _print_event(self, event: str, level: int, template: str, fields: dict[str, Any]) -> None:
-        """Print an event as text or JSON, unless the program's logging setup hides its level."""
         # People and scripts wait for the line of "started", so only a level on Orbit's own loggers can hide it.
         threshold = _own_level() if event == "started" else configured_level()
         if level < threshold or level <= logger.manager.disable:  # `logging.disable()` sets the latter.
@@ -184,7 +182,6 @@ def _print(line: str) -> None:
 
 
 def _format(template: str, fields: dict[str, Any]) -> str:
-    """Fill in an event's text, and escape it so that it stays one line."""
     values = {name: ", ".join(value) if isinstance(value, list) else value for name, value in fields.items()}
     result = f" (result {fields['result_id']})" if "result_id" in fields else ""
     return escape_line(template.format(**values) + result)  # Error messages often quote a task's payload.
@@ -218,8 +215,7 @@ class EventQueue:
         self._events.put((event, fields))
 
     async def close(self) -> None:
-        """Wait up to FLUSH_SECONDS for the remaining events to be written."""
-        self._events.put(None)  # This ends the thread.
+        self._events.put(None)
         deadline = time.monotonic() + FLUSH_SECONDS
         while self._thread.is_alive() and time.monotonic() < deadline:  # noqa: ASYNC110 (it waits for a thread)
             await asyncio.sleep(_POLL_SECONDS)

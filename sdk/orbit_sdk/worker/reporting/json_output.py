@@ -18,7 +18,6 @@ _VARIABLE = "_ORBIT_JSON_OUTPUT"  # tells the processes of `process=True` handle
 
 
 def inherit_json_output() -> None:
-    """Write JSON if the worker that started this process does."""
     if _VARIABLE in os.environ:
         use_json_output()
 
@@ -69,8 +68,6 @@ def _handlers() -> Iterator[logging.Handler]:
 
 
 class _JsonFormatter(logging.Formatter):
-    """Formats each log record as one JSON object, in place of a console handler's own formatter."""
-
     def __init__(self, replaced: logging.Formatter | None) -> None:
         super().__init__()
         # A custom formatter class is kept to produce the message, because it may write JSON or remove secrets.
@@ -128,7 +125,6 @@ class _JsonLines:
         self.target.flush()
 
     def finish(self) -> None:
-        """Write the lines that any thread has left unfinished."""
         with suppress(OSError, ValueError):  # The stream may be closed.
             for thread in list(self._unfinished):
                 self._write_line(self._unfinished.pop(thread, ""))

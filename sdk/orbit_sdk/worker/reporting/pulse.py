@@ -14,11 +14,9 @@ BEAT_SECONDS = 1.0
 
 @dataclass(frozen=True)
 class Beat:
-    """The state of a worker at one moment."""
-
     is_connected: bool
-    running: int  # the number of running attempts
-    lease_seconds: float  # the duration of the worker's leases
+    running: int
+    lease_seconds: float
     timeout_seconds: float  # Until every running attempt has timed out. Infinite if one has no timeout.
 
 
@@ -27,7 +25,7 @@ class Pulse:
 
     def __init__(self, listener: Callable[[Beat], None]) -> None:
         self._listener = listener
-        self._deadlines: dict[str, float] = {}  # Keyed by attempt id.
+        self._deadlines: dict[str, float] = {}
         # The deadline that the last beat gave, and when that beat was sent. At first, a beat is overdue.
         self._reported_deadline = self._reported_at = -math.inf
         self._state = (False, 0, 0.0)  # The first three fields of a beat.
@@ -52,11 +50,7 @@ class Pulse:
             self._correct_deadline()
 
     def _correct_deadline(self) -> None:
-        """Send a beat at once if the deadline in the previous one is no longer about right.
-
-        If the reported deadline is too early, the supervisor could kill a task that is within its timeout. If it is too
-        late, a hung process would stay alive.
-        """
+        """Send a beat if the reported deadline is off. The supervisor could kill too early, or spare a hung process."""
         deadline = max(self._deadlines.values())
         latest_acceptable = deadline + 2 * BEAT_SECONDS  # the margin that `_report` adds, and one more beat
         if not deadline <= self._reported_deadline <= latest_acceptable:

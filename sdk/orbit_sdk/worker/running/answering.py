@@ -22,7 +22,7 @@ from orbit_sdk.worker.workflows.reconciling import Answer, Done, Finding, Invali
 from orbit_sdk.worker.workflows.step_reconciling import recorded_call
 from orbit_sdk.worker.workflows.step_values import recorded_form
 
-Wait = Callable[[Awaitable[object], OfferedTask], object]  # blocks until an async reconcile function has returned
+Wait = Callable[[Awaitable[object], OfferedTask], object]
 
 
 def find_answer(
@@ -33,10 +33,7 @@ def find_answer(
     with_traceback: bool,
     publisher: ChildPublisher | None = None,
 ) -> Answer:
-    """Call the inquiry's reconcile function in this thread, and return the answer for Orbit. Never raises.
-
-    `publisher` submits the children that an atomic task has committed.
-    """
+    """Call the inquiry's reconcile function in this thread, and return the answer for Orbit. Never raises."""
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
     context = Context(

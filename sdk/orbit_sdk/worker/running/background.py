@@ -93,7 +93,6 @@ class _Runner(threading.Thread):
             self._on_failure()
 
     def _run_job(self) -> None:
-        """Run the job, and restart it after a crash. Set `failure` if it gives up or keeps crashing."""
         crashes = 0
         while True:
             began = time.monotonic()

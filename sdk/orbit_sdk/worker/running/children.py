@@ -23,7 +23,6 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
 
 _POLL_SECONDS = 0.05
-# How long to wait for the exit code of a killed child.
 _STATUS_SECONDS = 5.0
 
 
@@ -41,11 +40,10 @@ class Process(Protocol):
     def kill(self) -> None: ...
 
 
-StartProcess = Callable[[Target, Connection], Process]  # `spawn`, or `Template.start`
+StartProcess = Callable[[Target, Connection], Process]
 
 
 def spawn(target: Target, pipe: Connection) -> Process:
-    """Start a new interpreter, which imports the program again."""
     process = multiprocessing.get_context("spawn").Process(target=target, args=(pipe,), daemon=True)
     if sys.platform != "win32":
         start_resource_tracker()  # Starting it unblocks the stop signals, so it must start first.
@@ -73,7 +71,7 @@ class Child:
                 self._process = start(target, child_end)
         except Exception as error:
             raise NotStarted(str(error) or type(error).__name__) from error
-        self.pid = self._process.pid or 0  # 0 if it is unknown
+        self.pid = self._process.pid or 0
 
     def wait_ready(self, seconds_max: float) -> None:
         """Wait until the child has loaded the program. Raises NotStarted."""
@@ -123,7 +121,7 @@ class Child:
                 match self._pipe.recv():
                     case Report() as report:
                         return report
-                    case Outcome() as outcome:  # The report in advance, before the child's observers run.
+                    case Outcome() as outcome:
                         on_outcome(outcome)
                     case SetOverseer() as change:
                         overseer = change.overseer
@@ -164,7 +162,7 @@ class Child:
             raise EOFError("it had just dismissed its overseer, so its outcome is unknown")
 
     def _last_messages(self) -> Iterator[object]:
-        with suppress(EOFError, OSError):  # the end of the pipe, perhaps within a message
+        with suppress(EOFError, OSError):
             while self._pipe.poll():
                 yield self._pipe.recv()
 

@@ -11,9 +11,6 @@ def load_django_project() -> None:
 
 
 def load_checked_modules() -> None:
-    """Run Django's system checks for the modules that they import, and ignore what they find.
-
-    They import the views, template tags and more, and with them their tasks and signal receivers.
-    """
+    """Run Django's system checks only for their imports, which bring in tasks and signal receivers."""
     with errors_printed("running Django's system checks"):
         import_module("django.core.checks").run_checks(databases=[])  # Django 6.1 would connect to all of them.

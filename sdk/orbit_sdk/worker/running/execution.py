@@ -37,21 +37,21 @@ def execute(
 
 
 def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
-    writer.set(context._write_log)  # `TaskLogHandler` copies log records to the task's log through this.
+    writer.set(context._write_log)
     # The client needs the attempt, to mark its submissions as possible repeats if Orbit was restored from a backup.
     attempt_scope.begin(context.fencing_token, context.task.origin)
     # The client logs a warning through this if the handler occupies its slot while it waits for another task.
     slot_waits.begin(context.task.handler, context.log.warning)
     _ending.set(ending)
     if context._steps is not None:
-        context._steps.enter_handler()  # This tells the handler's own thread from those that it starts.
+        context._steps.enter_handler()
     context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
             with context._child_keys.in_handler(), keyed_enqueues(context, when=handler.steps):
                 result = handler.function(context, payload)
-            context.require_no_wait()  # This raises if the handler has caught the exception that suspends it.
+            context.require_no_wait()
             report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:
             report = ending.conclude_error(error)
@@ -63,7 +63,6 @@ async def execute_coroutine(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
     """Run a coroutine handler. A cancellation that Orbit asked for is CANCELED; any other is a failure."""
-    # These are the same context variables as in `_execute`, apart from `_ending`.
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -97,7 +96,6 @@ def will_return(result: object, *, has_receivers: bool) -> None:
 
 
 def will_raise(error: BaseException, *, has_receivers: bool) -> None:
-    """Like `will_return`, for an exception."""
     ending = _ending.get()
     if ending is not None:
         ending.announce_error(_exception_to_report(error), has_receivers)
@@ -110,8 +108,7 @@ class _Ending:
     context: Context
     with_traceback: bool
     on_outcome: OnOutcome | None  # None once it has been called
-    # Without a worker, such as in a test, an attempt can begin inside its caller's `except` block. This is the
-    # exception that the caller is handling, whose variables must not be freed.
+    # The exception that a caller without a worker, such as a test, is handling. Its variables must not be freed.
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
     def announce(self, outcome: KnownOutcome, has_receivers: bool = False) -> None:
@@ -122,7 +119,6 @@ class _Ending:
     def announce_error(self, error: BaseException, has_receivers: bool = False) -> Report:
         asked_to_stop = self.context.cancelled
         report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
-        # The context has these two flags from the task's option `retry_on`, or from a step that has used up its tries.
         if not self.context._may_retry:
             report = replace(report, retryable=False)
         elif self.context._retry_requested and report.outcome == "FAILED":
@@ -131,7 +127,6 @@ class _Ending:
         return report
 
     def conclude(self, report: Report, *errors: BaseException) -> Report:
-        """Announce the report, free the variables that the attempt's exceptions refer to, and return the report."""
         self.announce(lambda: report)
         if report.outcome == "SUCCEEDED" and self.context._ungathered is not None:
             self.context.log.warning(
@@ -145,14 +140,12 @@ class _Ending:
         return report
 
     def conclude_error(self, raised: BaseException) -> Report:
-        # `_failure_of` prepares the task's steps for a retry, and may substitute another exception.
         error = self.context._failure_of(_exception_to_report(raised))
         report = self.announce_error(error)
         _log_error(error, self.context)
         return self.conclude(report, raised, error)
 
 
-# The ending of the attempt that runs in this thread, for `will_return` and `will_raise`.
 _ending: contextvars.ContextVar[_Ending | None] = contextvars.ContextVar("orbit_ending", default=None)
 
 

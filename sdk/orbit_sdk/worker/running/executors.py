@@ -28,7 +28,7 @@ class ThreadPool:
         self._name = name
         self._lock = threading.Lock()  # Keeps a job from entering the backlog while a thread becomes idle.
         self._backlog: deque[_Job] = deque()
-        self._idle_inboxes: list[queue.SimpleQueue[_Job]] = []  # Each idle thread waits for a job in its own queue.
+        self._idle_inboxes: list[queue.SimpleQueue[_Job]] = []
         self._threads: list[threading.Thread] = []
         self._usable = 0  # threads that are neither stuck nor about to end
 
@@ -47,10 +47,7 @@ class ThreadPool:
         self._start_thread()
 
     def retire_one(self) -> None:
-        """End one thread, because a stuck one that was replaced is available again.
-
-        That thread takes the place of the one that ends, so `_usable` stays the same.
-        """
+        """End one thread, because a stuck one that was replaced is available again. `_usable` stays the same."""
         self._assign(None)
 
     def _start_thread(self) -> None:
@@ -99,14 +96,13 @@ class CoroutineLoop:
         # The coroutines that have not begun. Whichever thread removes one owns it: to run it, or to discard it.
         self._waiting: dict[str, Coroutine[Any, Any, None]] = {}
         self._stopped = False
-        # When the unanswered probe was sent, if there is one.
         self._probed_at: float | None = None
 
     def submit(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run `coroutine`, which must not raise, under `key`. Raises RuntimeError if the loop cannot start."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
-            loop.set_default_executor(TrackingExecutor())  # It resets Django's connections around each call.
+            loop.set_default_executor(TrackingExecutor())
             threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True).start()
             self._loop = loop
         self._waiting[key] = coroutine
@@ -121,7 +117,6 @@ class CoroutineLoop:
         return True
 
     def cancel(self, key: str) -> None:
-        """Raise CancelledError in the coroutine, if it still runs."""
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._cancel, key)
 
@@ -164,6 +159,5 @@ class CoroutineLoop:
     def _cancel(self, key: str) -> None:
         task = self._tasks.get(key)
         if task is not None:
-            # `call_soon` puts the cancellation behind the task's first step. A task that was cancelled before that step
-            # would never run, and so never report an outcome.
+            # This goes behind the task's first step. A task cancelled before that would never report an outcome.
             task.get_loop().call_soon(task.cancel)

@@ -41,7 +41,6 @@ def release_locals(*errors: BaseException, keep: BaseException | None = None) ->
 
 
 def _clear(frame: FrameType) -> bool:
-    """Clear a frame's variables if it has finished, and return whether it has."""
     # Clearing would close a suspended coroutine, such as the reader of a shared connection. The garbage collector
     # tracks a frame only after it has finished.
     if frame.f_code.co_flags & _SUSPENDABLE and not gc.is_tracked(frame):

@@ -73,7 +73,6 @@ class InquiryThreads:
         return None
 
     def _decline(self, inquiry: Inquiry, code: str, message: str) -> None:
-        """Answer without calling the function. The task stays UNKNOWN."""
         self._end(inquiry, Answer(Finding.UNDECIDED, error=failure(code, message, retryable=True)))
 
     def _end(self, inquiry: Inquiry, answer: Answer) -> None:
@@ -98,7 +97,6 @@ class InquiryThreads:
                 self._loop.call_soon_threadsafe(self._end, inquiry, answer)
 
     def _wait_in_coroutine_loop(self, inquiry: Inquiry, awaitable: Awaitable[object], _task: OfferedTask) -> object:
-        """Await an async reconcile function in the event loop of coroutine handlers, and block until it has ended."""
         outcome: Future[object] = Future()
 
         async def call() -> None:

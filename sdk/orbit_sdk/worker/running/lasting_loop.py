@@ -36,14 +36,12 @@ Call = Callable[[], Coroutine[Any, Any, T]]
 
 BLOCKING_SECONDS = 1.0  # A task counts as blocking after this long, in one attempt or in consecutive ones.
 WAIT_SECONDS_MAX = 10.0  # for a blocked loop, before an attempt starts in a new one
-_SAMPLE_SECONDS = 0.05  # between two looks at a probe
+_SAMPLE_SECONDS = 0.05
 _THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the worker's concurrency
 
 
 @dataclass
 class _History:
-    """What the attempts of one task have done in the loop."""
-
     blocked_seconds: float = 0.0  # summed over consecutive attempts that have blocked the loop
     is_blocking: bool = False  # `blocked_seconds` has reached BLOCKING_SECONDS. This is never reset.
     keeps_connections: bool = False  # An attempt has left a socket open, which is bound to the shared loop.
@@ -51,15 +49,12 @@ class _History:
 
 @dataclass(eq=False)
 class _Run:
-    """One attempt in the loop."""
-
     name: str
     has_blocked: bool = False
     sockets: dict[int, int | None] = field(default_factory=dict)  # the inode of each socket it used, by descriptor
     subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # the asyncio tasks to cancel when the attempt ends
 
     def has_connections(self) -> bool:
-        """Whether a socket that this attempt has used is still open."""
         return any(_inode(descriptor) == inode for descriptor, inode in self.sockets.copy().items())
 
 
@@ -67,8 +62,6 @@ _current: ContextVar[_Run | None] = ContextVar("orbit_run", default=None)
 
 
 class _LastingLoop:
-    """The shared event loop, which starts on first use. Its only instance is `lasting_loop`."""
-
     def __init__(self) -> None:
         self._inherited: list[object] = []
         self._reset()
@@ -90,7 +83,6 @@ class _LastingLoop:
         self._reset()
 
     def run(self, call: Call[T], task: OfferedTask) -> T:
-        """Await `call()`, and block until it ends."""
         loop = self._enter(task)
         if loop is None:
             return asyncio.run(call())
@@ -101,7 +93,7 @@ class _LastingLoop:
         sync = import_module("asgiref.sync")
         loop = None if is_called_from_a_loop() else self._enter(task)  # An async test has its own loop.
         result: T
-        with using_loop(loop):  # This makes `async_to_sync` use the shared loop, if one is given.
+        with using_loop(loop):
             if loop is None:
                 result = sync.async_to_sync(call)()
             else:
@@ -127,7 +119,6 @@ class _LastingLoop:
             blocked_seconds_max = min(blocked_seconds_max, task.attempt_timeout_ms / 1000 / 4)
 
         def wait_unless_blocked(wait: Callable[..., bool]) -> bool:
-            """Call `wait` until it succeeds. Give up if the loop stays blocked, or the task needs its own loop."""
             while self._blocked_seconds < blocked_seconds_max and not self._needs_own_loop(task.handler):
                 if wait(timeout=_SAMPLE_SECONDS):
                     return True
@@ -168,7 +159,6 @@ class _LastingLoop:
     # -- In the loop
 
     async def _await(self, call: Call[T], name: str) -> T:
-        """Await an attempt's call in the shared loop. Then cancel the asyncio tasks that it has left running."""
         run = _Run(name)
         history = self._histories[name]
         self._runs.add(run)
@@ -192,7 +182,6 @@ class _LastingLoop:
                     history.blocked_seconds = 0.0
 
     def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
-        """Create an asyncio task, and note which attempt it belongs to. This is the loop's task factory."""
         task = asyncio.Task(coroutine, loop=loop, **options)
         run = _current.get()
         if run is not None:

@@ -22,7 +22,6 @@ class LingeringAttempts:
 
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases
-        # The outcomes, each with the time at which it stops waiting.
         self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
         self._reported_at: dict[Attempt, float] = {}
 
@@ -51,5 +50,4 @@ class LingeringAttempts:
         return self._reported_at.pop(attempt, None) is not None
 
     def hanging(self, now: float) -> int:
-        """Count the attempts that have lingered for so long that they are not expected to end."""
         return sum(now - reported_at >= HANG_SECONDS for reported_at in self._reported_at.values())

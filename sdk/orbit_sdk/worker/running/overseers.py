@@ -14,8 +14,6 @@ Overseer = Callable[[Context, int], Report | None]
 
 @dataclass(frozen=True)
 class SetOverseer:
-    """A message from a child to its worker."""
-
     overseer: Overseer | None
 
 

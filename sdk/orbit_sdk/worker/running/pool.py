@@ -30,8 +30,6 @@ CHECK_SECONDS = 1.0  # between two searches for idle children that have died
 
 
 class Loss(enum.Enum):
-    """Why a child has reported no outcome."""
-
     NOT_STARTED = enum.auto()
     DIED = enum.auto()
     INTERRUPTED = enum.auto()  # The worker killed it at the end of a drain.
@@ -52,14 +50,11 @@ class PoolOptions:
 
     start: StartProcess = spawn
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
-    routine: Routine = Routine()  # each child's setup, and its limits of tasks and memory
-    # Builds the report if a child gives none.
+    routine: Routine = Routine()
     on_loss: Callable[[Attempt, Context, Loss, str], Report | None] = lambda attempt, *loss: report_of_loss(*loss)
 
 
 class Pool:
-    """Starts child processes, gives them one job at a time, and replaces those that die or reach a limit."""
-
     def __init__(self, options: PoolOptions, credentials: Credentials, on_started: Callable[[], None]) -> None:
         self._on_started = on_started  # called in any thread, when a child is ready or has failed to start
         self.credentials = credentials  # replaced after a rotation; children get them with their next message
@@ -71,12 +66,11 @@ class Pool:
         self._busy: set[Child] = set()
         self._replacing: list[threading.Thread] = []  # the threads that are ending or starting a child
         self._is_closed = False
-        self._check_at = 0.0  # when `maintain` next looks for dead children
+        self._check_at = 0.0
 
     def execute(
         self, handler: Handler, context: Context, attempt: Attempt, *, with_traceback: bool, on_outcome: OnOutcome
     ) -> Report | None:
-        """Run a handler in a child and wait for it."""
         try:
             child = self._take()
         except NotStarted as error:
@@ -103,7 +97,7 @@ class Pool:
             if context.cancelled:  # while the child was starting
                 return Report("CANCELED")
             return child.run(job, context, attempt, lambda: self.credentials, note_outcome)
-        except (EOFError, OSError):  # The child has died, or was killed.
+        except (EOFError, OSError):
             child.end()
             ending = "was stopped by its worker's shutdown" if self._is_closed else child.describe_exit()
             message = f"the process that ran the task {handler.name} {ending}"
@@ -122,7 +116,6 @@ class Pool:
             self._give_back(child)
 
     def fill(self) -> list[Future[Child]]:
-        """Begin to start the children that the pool lacks."""
         with self._lock:
             missing = [index for index in range(self._options.size) if index not in self._children]
             return [self._replace(index, old=None) for index in missing]
@@ -188,7 +181,7 @@ class Pool:
                 if not self._is_closed and (is_new or not child.has_died_idle):
                     self._busy.add(child)
                     return child
-                self._replace(child.index, child)  # It cannot be used, so end it and try another.
+                self._replace(child.index, child)
 
     def _require_open(self) -> None:
         if self._is_closed:

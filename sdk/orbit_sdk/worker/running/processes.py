@@ -55,8 +55,6 @@ EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buf
 
 @dataclass(frozen=True)
 class Job:
-    """A message that asks a child to run one attempt."""
-
     handler: Handler
     attempt_id: str
     fencing_token: str
@@ -64,7 +62,7 @@ class Job:
     lease_ends_at: float
     with_traceback: bool
     credentials: Credentials
-    outlives_lease: bool = False  # A lost lease does not kill the child.
+    outlives_lease: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,7 +70,7 @@ class Outcome:
     """A message that announces the report before the observers run. The report follows when the child is free."""
 
     report: Report | None
-    has_receivers: bool = False  # whether the project's signal receivers run next
+    has_receivers: bool = False
 
 
 class Spent:
@@ -84,8 +82,8 @@ class Routine:
     """What the children of a pool do besides their jobs. It must be picklable."""
 
     set_up: Callable[[int], None] | None = None  # gets the child's index in the pool
-    around_job: Callable[[], AbstractContextManager[object]] = fresh_connections  # is entered for each job
-    on_idle: Callable[[], None] | None = None  # is called after IDLE_SECONDS without a job
+    around_job: Callable[[], AbstractContextManager[object]] = fresh_connections
+    on_idle: Callable[[], None] | None = None
     max_tasks: int | None = None
     max_memory_kib: int | None = None
 
@@ -118,10 +116,7 @@ class PreparedCall:
 
 
 def is_spawned_child() -> bool:
-    """Whether this process is a spawned child that is still importing the main program.
-
-    That program may call `worker.run()` at its top level. `Worker` checks this, so that the child starts no worker.
-    """
+    """Whether this is a spawned child that still imports the main program, in which no worker must start."""
     return is_importing_main_module()
 
 
@@ -165,7 +160,7 @@ class _JobRunner:
     """The child's side: its main thread runs one job at a time, another thread listens to the worker."""
 
     def __init__(self, pipe: Connection, credentials: Credentials, routine: Routine) -> None:
-        self.is_replaced = False  # True once the child has reached a limit of its `Routine`.
+        self.is_replaced = False
         self._pipe = pipe
         self._routine = routine
         self._credentials = credentials
@@ -188,7 +183,7 @@ class _JobRunner:
             if self._routine.set_up is None:  # A pool's own setup includes logging.
                 inherit_logging()
             inherit_json_output()  # Loading a task may have added log handlers.
-            to_worker.set(partial(self._send, job))  # A handler sends `SetOverseer` through it (`overseers.py`).
+            to_worker.set(partial(self._send, job))
             with self._routine.around_job():
                 on_outcome = self._send_outcome
                 report = execute(job.handler, context, with_traceback=job.with_traceback, on_outcome=on_outcome)
@@ -201,7 +196,6 @@ class _JobRunner:
                 self._pipe.send(report)
 
     def _next_job(self) -> tuple[Job, Context] | None:
-        """Wait for a job, or for None if the child must exit. Call `on_idle` once if the wait is long."""
         if self._routine.on_idle is not None:
             with suppress(queue.Empty):
                 return self._jobs.get(timeout=IDLE_SECONDS)
@@ -228,7 +222,6 @@ class _JobRunner:
                 self._pipe.send(message)
 
     def _report_progress(self, job: Job, progress: Progress) -> None:
-        """Send the job's progress, or leave it to a thread if the last was sent within PROGRESS_SECONDS."""
         with self._lock:
             if job is self._running:
                 has_sending_thread = bool(self._next_progress_at)
@@ -256,7 +249,6 @@ class _JobRunner:
             self._next_progress_at = elapsed() + PROGRESS_SECONDS
 
     def _listen(self) -> None:
-        """Handle the worker's messages, and watch the running job's lease between them."""
         context: Context | None = None
         lease_ends_at = math.inf
         cancel_reason: str | None = None
@@ -292,7 +284,6 @@ class _JobRunner:
             self._publisher.use(credentials)
 
     def _start(self, job: Job) -> Context:
-        """Hand the job to the main thread, and return its context."""
         context = Context(
             attempt_id=job.attempt_id,
             fencing_token=job.fencing_token,

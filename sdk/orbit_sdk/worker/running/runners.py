@@ -18,12 +18,10 @@ from orbit_sdk.worker.running.pool import Pool, PoolOptions
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.messages import Profile
 
-JOIN_SECONDS = 0.5  # how long `stop` waits for busy threads
+JOIN_SECONDS = 0.5
 
 
 class ProcessPools:
-    """A default pool, and one for each handler version that has its own options."""
-
     def __init__(
         self, options: Mapping[str, PoolOptions], credentials: Credentials, on_started: Callable[[], None]
     ) -> None:

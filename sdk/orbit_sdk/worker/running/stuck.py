@@ -8,7 +8,7 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS
 
-GRACE_SECONDS = 5.0  # How long a handler has to stop after its attempt has ended.
+GRACE_SECONDS = 5.0
 AFTER_TIMEOUT_SECONDS = 60.0  # A stuck handler is hopeless this long after its hard deadline.
 # A deadline says nothing about how long the function takes, and it may have started just before it.
 AFTER_DEADLINE_SECONDS = 600.0

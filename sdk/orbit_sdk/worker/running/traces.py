@@ -15,13 +15,12 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 @contextmanager
 def attempt_span(context: Context) -> Iterator[Any]:
-    """Run the block in a span for the attempt, and yield that span, or None without OpenTelemetry."""
     if "opentelemetry.trace" not in sys.modules:
         yield None
         return
     stack = ExitStack()
     span = None
-    with errors_printed("starting a span"):  # An error of the tracing is printed, and does not fail the task.
+    with errors_printed("starting a span"):
         span = stack.enter_context(_span(context))
     try:
         yield span

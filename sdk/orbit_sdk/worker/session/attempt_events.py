@@ -13,7 +13,6 @@ class Event(NamedTuple):
 
 
 def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
-    """Describe a committed result. After a failure, a `task_state` of SCHEDULED or READY means a retry."""
     report = attempt.report
     fields = {
         "handler": attempt.task["handler"],
@@ -42,7 +41,6 @@ def _wait_description(wait: dict[str, Any]) -> str:
 
 
 def lost_lease_fields(attempt: Attempt) -> dict[str, Any]:
-    """Return the fields of an event about a lost lease, with the attempt's timeout if that ended the lease."""
     fields = {"attempt_id": attempt.attempt_id, **attempt.task_ids}
     timeout_ms = attempt.task.get("attempt_timeout_ms")
     if attempt.has_timed_out and timeout_ms is not None:

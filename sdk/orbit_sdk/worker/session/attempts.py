@@ -49,26 +49,24 @@ class Attempt:
     started_at: float = 0.0
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
-    lease_seconds: float = 0.0  # The length of a whole lease.
+    lease_seconds: float = 0.0
     hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
     expires_at: float = math.inf  # The deadline of its task.
 
-    # What the handler reports.
     progress: tuple[int, str | None] | None = None  # The latest percentage and message, if not sent yet.
-    had_progress: bool = False  # Whether the handler has reported progress. Only the first is sent immediately.
+    had_progress: bool = False
     # The server rejects progress after a `finish`. While this is set, the `finish` waits for the last progress.
     finish_awaits_progress: bool = False
     steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
     log: LogBuffer | None = None  # The log lines that were not sent yet.
-    report: Report | None = None  # The outcome, once the handler has ended.
+    report: Report | None = None
     report_rejected: bool = False  # The server has already replied INVALID to a report.
     # Its start is sent with this attempt's `finish`.
     successor: Attempt | None = None
 
-    # Why the handler is cancelled.
     pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
-    has_timed_out: bool = False  # It ran for longer than its timeout.
+    has_timed_out: bool = False
     expired: bool = False
     lost: bool = False
 
@@ -102,7 +100,6 @@ class Attempt:
 
     @property
     def task_ids(self) -> dict[str, Any]:
-        """The log fields that identify the task."""
         return {"task_id": self.task.get("task_id"), **result_id_field(self.task.get("payload"))}
 
     def fail_pending_steps(self) -> None:

@@ -55,7 +55,6 @@ class Connection:
         return self.state in (ConnectionState.OPEN, ConnectionState.NODE_DRAINING)
 
     def is_silent(self, now: float) -> bool:
-        """Whether the server has sent nothing for so long that the connection is presumed dead."""
         return now - self.last_received_at > SILENCE_SECONDS_MAX
 
     def back_off(self, now: float) -> None:

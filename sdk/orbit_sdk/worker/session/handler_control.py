@@ -19,10 +19,7 @@ class Host(Protocol):
 
 
 class HandlerControl:
-    """Starts and cancels handlers through the host, and updates the slots to match.
-
-    `get_profile` returns the worker's current profile, which is replaced when it announces other handlers.
-    """
+    """Starts and cancels handlers through the host, and updates the slots to match."""
 
     def __init__(self, host: Host, slots: Slots, late: LateWork, get_profile: Callable[[], Profile]) -> None:
         self._host = host
@@ -34,12 +31,12 @@ class HandlerControl:
         """Start the handler of an attempt that has a lease, unless that lease has already ended."""
         if now >= attempt.lease_ends_at:
             # This process was frozen or suspended, and another worker may be running the task by now.
-            self.discard(attempt, "left_to_its_lease")  # The worker reports nothing, and lets the lease expire.
+            self.discard(attempt, "left_to_its_lease")
             return
         attempt.started_at = now
         self._slots.handler_started(attempt)
         self._host.execute(attempt)
-        if attempt.pending_cancel_reason is not None:  # The server asked for a cancel before it confirmed the start.
+        if attempt.pending_cancel_reason is not None:
             self._host.cancel(attempt, attempt.pending_cancel_reason)
 
     def cancel_expired(self, now: float) -> None:
@@ -57,7 +54,7 @@ class HandlerControl:
         Until the handler stops, renewals continue as a sign that it still runs, if the attempt `reports_its_end` or has
         a reconcile function. That function could otherwise find no effect just before the handler completes the work.
         """
-        self._slots.lease_lost(attempt)  # This forgets the attempt, but its handler still occupies a slot.
+        self._slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
         has_reconcile_function = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
         if attempt.phase is Phase.RUNNING and (has_reconcile_function or attempt.reports_its_end):
@@ -67,7 +64,7 @@ class HandlerControl:
 
     def _cancel_without_lease(self, attempt: Attempt) -> None:
         self.log_attempt("lease_lost", attempt)
-        attempt.fail_pending_steps()  # A handler that waits for a step's commit gets Cancelled.
+        attempt.fail_pending_steps()
         self._host.cancel(attempt, "LEASE_LOST")
 
     def discard(self, attempt: Attempt, event: str) -> None:

@@ -23,7 +23,7 @@ class Inquiry:
     """One question from the server about a task, one of its steps, or its completion record."""
 
     inquiry_id: str
-    kind: str  # TASK, STEP or ATOMIC, for those three subjects.
+    kind: str
     task: Mapping[str, Any]
     fencing_token: str
     attempt_id: str = ""  # Empty if the attempt's row was lost when the server's database was restored.
@@ -36,11 +36,10 @@ class Inquiries:
     def __init__(self, requests: Requests, log_event: Callable[..., None]) -> None:
         self._requests = requests
         self._log_event = log_event
-        self.are_due = False  # The server has said that it has inquiries for this worker.
+        self.are_due = False
         self.taken: deque[Inquiry] = deque()  # Received, but the reconcile function is not called yet.
-        self._is_asking = False  # An `inquire` waits for its reply.
-        # The inquiries that count against CALLS_MAX, each with the time at which its call becomes slow. An inquiry is
-        # removed at that time, or earlier if the server acknowledges its answer.
+        self._is_asking = False
+        # The inquiries that count against CALLS_MAX, each with the time at which its call becomes slow.
         self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
         self._unsent: deque[Inquiry] = deque()  # The keys of `_answers` that must be sent, or sent again.
@@ -51,7 +50,6 @@ class Inquiries:
         return not self._is_asking and not self._slow_at
 
     def disconnected(self) -> None:
-        """Queue the unacknowledged answers again, for the next connection."""
         self.are_due = self._is_asking = False
         self._unsent = deque(self._answers)
 
@@ -64,7 +62,6 @@ class Inquiries:
         self._unsent.append(inquiry)
 
     def frames(self, *, may_take: bool) -> list[str]:
-        """Return the unsent answers, and an `inquire` if inquiries are due and the worker can take another."""
         frames = []
         while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()
@@ -98,7 +95,6 @@ class Inquiries:
             self._log_event("answer_refused", **task, code=message.code, message=message.message)
 
     def on_request_failed(self, request: Request) -> None:
-        """Let `frames` repeat an `inquire` or an `answer` that the server could not process."""
         if request.kind == "inquire":
             self._is_asking = False
         else:

@@ -25,8 +25,6 @@ _MESSAGE_LENGTH_MAX = 4096  # The server's limit for the message of an error.
 
 
 class ItemReplies:
-    """Applies each item of a reply to its subject."""
-
     def __init__(
         self,
         host: Host,
@@ -93,7 +91,7 @@ class ItemReplies:
     def _on_stepped(self, report: StepReport, item: frames.StepResult, sent_at: float, now: float) -> None:
         """Wake the handler that waits for a step report. It gets an exception if the step was not recorded."""
         self._late.steps.discard(report)  # It has been answered, so it is not resent as a late result.
-        if not report.is_pending:  # No handler waits for it any more.
+        if not report.is_pending:
             return
         attempt = report.attempt
         if isinstance(item, frames.RecordedItem):
@@ -112,7 +110,7 @@ class ItemReplies:
 
     def _on_finished(self, attempt: Attempt, item: frames.FinishResult, sent_at: float, now: float) -> None:
         """Forget an attempt whose result was committed or came too late. `item.next` answers its successor's start."""
-        if attempt in self._late.finishes:  # It had lost its lease before its handler ended.
+        if attempt in self._late.finishes:
             self._on_late_finished(attempt, item)
             return
         if attempt.successor is not None and not isinstance(item, frames.InvalidItem) and item.next is not None:
@@ -133,7 +131,6 @@ class ItemReplies:
             self._outgoing.starts.append(attempt.successor)
 
     def _on_late_finished(self, attempt: Attempt, item: frames.FinishResult) -> None:
-        """Log whether the result of an attempt that had lost its lease has resolved its task."""
         self._late.finishes.remove(attempt)
         if self._late.are_results_accepted:  # Otherwise `report_late` has already logged the result as discarded.
             has_resolved = isinstance(item, frames.CommittedItem) and not _reports_loss(attempt)

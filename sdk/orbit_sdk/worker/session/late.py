@@ -7,7 +7,7 @@ from orbit_sdk.worker.session.attempts import Attempt, StepReport
 
 @dataclass(slots=True)
 class LateWork:
-    are_results_accepted: bool = False  # The worker has `late_results` on.
+    are_results_accepted: bool = False
     # The attempts whose handlers still run. The server refuses their renewals, but learns from them that the task's
     # retry, or the next task with its key, must wait.
     running: set[Attempt] = field(default_factory=set)
@@ -17,5 +17,4 @@ class LateWork:
 
     @property
     def has_results(self) -> bool:
-        """Whether a report that could resolve a task is not acknowledged yet."""
         return self.are_results_accepted and bool(self.finishes or self.steps)

@@ -37,7 +37,6 @@ class LeaseClock:
         return now + self._server_offset
 
     def begin(self, attempt: Attempt, now: float) -> None:
-        """Set the attempt's time limits, and the time of its first renewal."""
         timeout_ms = attempt.task.get("attempt_timeout_ms")
         if timeout_ms is not None:
             attempt.hard_deadline = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS

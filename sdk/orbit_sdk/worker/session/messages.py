@@ -20,9 +20,8 @@ from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # The server limits the unanswered frames. Other requests leave 16 for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
-# Messages arrive in order, so bulk data in the socket would delay the renewal of a lease. WINDOW_BYTES therefore limits
-# the size of a batch, and the unanswered bytes of each kind of request. Each kind has its own allowance, so that logs
-# cannot make results wait.
+# Bulk data in the socket would delay renewals, so this limits a batch, and the unanswered bytes of each kind of
+# request. Each kind has its own allowance, so that logs cannot make results wait.
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
 _SERVER_TYPES = {frame.__struct_config__.tag for frame in get_args(server_frames.ServerMessage)}
@@ -37,28 +36,24 @@ class ProtocolViolation(Exception):
 
 @dataclass(frozen=True)
 class Profile:
-    """What a worker announces in `hello`."""
-
     worker_name: str
-    concurrency: int  # The number of slots.
+    concurrency: int
     capacity: int  # The most attempts that it takes at once, running or waiting for a slot.
     queue_ids: Sequence[str]
-    handlers: Sequence[tuple[str, str]]  # The name and the version of each.
-    resource_keys: bool = True  # Whether it takes tasks that have a resource key.
+    handlers: Sequence[tuple[str, str]]
+    resource_keys: bool = True
     normal_reserved_slots: int = 0  # The part of `capacity` that tasks with a priority above 0 may not use.
     max_starts: int | None = None  # The worker starts no more attempts than this.
     replaces_children: bool = False  # Child processes are recycled, so a slot is regularly unavailable.
     keeps_reserve: bool = False  # The worker may take a few tasks beyond `capacity` while its tasks are short.
     app_version: str | None = None  # The release of the program, for display on the admin site.
-    late_results: bool = True  # Whether a result that comes after a lost lease may resolve its UNKNOWN task.
-    # The reconcile functions, by their handler's name and version.
+    late_results: bool = True
     reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)
 
     def hello(self, capacity: int, session_id: str | None, *, may_start: bool = True) -> str:
         """Return the first message on a connection. With `may_start`, the server may start tasks with their offers."""
         application = "" if self.app_version is None else f" app/{self.app_version}"
-        # With `start_on_offer`, the worker promises to run each offered task at once. It cannot promise that if it
-        # prefetches tasks, if it stops after `max_starts`, or if a slot may have to wait for a new child process.
+        # With `start_on_offer`, the worker promises to run each offered task at once.
         has_slot_for_every_offer = (
             self.capacity <= self.concurrency and self.max_starts is None and not self.replaces_children
         )
@@ -83,7 +78,6 @@ class Profile:
 
     def _declared_handlers(self) -> tuple[worker_frames.DeclaredHandler, ...]:
         handlers = list(self.handlers)
-        # The built-in flow handler runs chains, groups and chords.
         flow_handler = (FLOW_HANDLER, FLOW_VERSION)
         if len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
             handlers.append(flow_handler)
@@ -95,10 +89,8 @@ class Profile:
 
 @dataclass(slots=True)
 class Request:
-    """A message that was sent and waits for its reply."""
-
     kind: str
-    subjects: Sequence[Any]  # The Attempt or StepReport that each item of the reply refers to.
+    subjects: Sequence[Any]
     sent_at: float = 0.0
     size: int = 0  # In bytes.
 
@@ -118,7 +110,6 @@ class Requests:
         return len(self._in_flight) < _IN_FLIGHT_MAX
 
     def has_room_for(self, kind: str) -> bool:
-        """Whether another request of a kind that carries bulk data may be sent."""
         return self.has_room and self.has_bytes_left_for(kind)
 
     def has_bytes_left_for(self, kind: str) -> bool:
@@ -174,7 +165,6 @@ class Requests:
         *,
         sent_at: float = 0.0,
     ) -> str:
-        """Remove as many subjects from `queue` as fit into one frame, and return that frame."""
         subjects: list[_Reported] = []
         items: list[msgspec.Raw] = []
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES

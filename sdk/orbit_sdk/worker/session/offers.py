@@ -35,11 +35,9 @@ class Offers:
 
     @property
     def review_at(self) -> float:
-        """When `review_reserve` has work to do next."""
         return math.inf if self.reserve is None else self.reserve.review_at
 
     def fill_slots(self, now: float) -> None:
-        """Give each free slot to an offer, and queue the messages that start them."""
         slots = self._slots
         unsent_finishes = self._outgoing.next_finishes()
         # A predecessor is a finished attempt whose unsent `finish` can carry the start of an offer.
@@ -65,7 +63,6 @@ class Offers:
         return attempt
 
     def review_reserve(self, now: float) -> None:
-        """Resize the reserve, and release it if its tasks would be better off with another worker."""
         if self.reserve is None or now < self.reserve.review_at:
             return
         waiting = self._slots.offers_without_slot()
@@ -99,11 +96,7 @@ class Offers:
         return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 
     def release_started(self) -> None:
-        """Release the waiting offers that the server has started.
-
-        After a disconnect, a drain or a pause, the server takes back unstarted offers by itself. It cannot take back a
-        started one, because only the worker knows that the handler has not run.
-        """
+        """Release the waiting offers that the server has started. Only the worker knows that they have not run."""
         self.release([attempt for attempt in self._slots if attempt.phase is Phase.STARTED_AHEAD])
 
     def drop_all(self) -> None:

@@ -20,15 +20,13 @@ _LOG_ITEMS_PER_FRAME = 2  # Two items of the maximum size fit into a frame, even
 
 
 class Outgoing:
-    """The items that wait to be sent. Once sent, they are in `requests` until the server replies."""
-
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
         self.starts: deque[Attempt] = deque()
         self.steps: deque[StepReport] = deque()
         self.finishes: deque[Attempt] = deque()
         self.releases: deque[Attempt] = deque()
-        self.progress: deque[Attempt] = deque()  # `renewals.py` sends these attempts' progress in a `renew` message.
+        self.progress: deque[Attempt] = deque()
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
         self.is_drain_due = False
         self._next_log_round_at = 0.0
@@ -47,8 +45,7 @@ class Outgoing:
         return frames
 
     def finish_frames(self, now: float) -> list[str]:
-        """Return `finish` messages, in the order in which the outcomes were queued."""
-        # Log lines go before their attempt's `finish`. If A, B and C are queued and B has lines left, only A is sent.
+        # Log lines go before their attempt's `finish`, and the finishes behind it wait too.
         sendable = deque(takewhile(self._has_no_unsent_logs, self.finishes))
         sendable_count = len(sendable)
         frames = []
@@ -105,7 +102,6 @@ class Outgoing:
             if not items:
                 break
             if server_accepts_logs:
-                # The request has no subjects, because the items of its reply are ignored.
                 frames.append(self._requests.frame(Log, items))
         return frames
 
@@ -133,5 +129,4 @@ class Outgoing:
 
 
 def take_batch(queue: deque[T]) -> list[T]:
-    """Remove and return as many items as one message may contain."""
     return [queue.popleft() for _ in range(min(MESSAGE_ITEMS_MAX, len(queue)))]

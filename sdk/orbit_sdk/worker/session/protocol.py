@@ -111,10 +111,8 @@ class WorkerProtocol:
     # -- Connecting and disconnecting
 
     def connected(self, now: float) -> str:
-        """Begin a connection, and return the `hello` to send on it."""
         capacity = max(1, self._capacity())  # `hello` needs at least 1. A `resize` to 0 follows if necessary.
         self.connection = Connection.opened(now, capacity)
-        # A drained worker connects only to report attempts that have lost their lease, and wants no offers.
         self.connection.follows_drain = self.state is State.DRAINED
         return self.profile.hello(capacity, self.session_id, may_start=not self.draining)
 
@@ -135,7 +133,7 @@ class WorkerProtocol:
             return []
         frames = self._renewals.lease_frames(now)
         frames += self._heartbeat_frames(now)
-        if now < connection.retry_at:  # The worker is backing off after a failed request.
+        if now < connection.retry_at:
             return frames
         if self._requests.has_room:
             self.offers.fill_slots(now)
@@ -270,7 +268,7 @@ class WorkerProtocol:
         elif attempt.phase is Phase.STARTED_AHEAD:
             self.offers.release([attempt])
         elif attempt.phase is Phase.STARTING:
-            attempt.pending_cancel_reason = message.reason  # It arrived before the reply to `start`.
+            attempt.pending_cancel_reason = message.reason
 
     def _on_revoke(self, message: server_frames.Revoke) -> None:
         attempt = self.slots.get(message.attempt_id)
@@ -310,7 +308,7 @@ class WorkerProtocol:
             self._host.log_event("api_refused", reason=message.api_refusal)
         resumption = Resumption(self._host, self.slots, self._outgoing, self._late, is_draining=self.draining)
         resumption.resume(server_attempts, self._greatest_offered_id, now)
-        self._renewals.next_scan_at = now  # Renew the leases at once.
+        self._renewals.next_scan_at = now
         self._outgoing.is_drain_due = self.draining and not self.connection.follows_drain
 
     # -- Receiving replies
@@ -348,7 +346,7 @@ class WorkerProtocol:
         elif request.kind == "drain":
             self._outgoing.is_drain_due = True
         elif request.kind == "resize":
-            self.connection.announced_capacity = None  # This makes `_resize_frames` send it again.
+            self.connection.announced_capacity = None
         elif request.kind in ("inquire", "answer"):
             self.inquiries.on_request_failed(request)
 
@@ -373,7 +371,6 @@ class WorkerProtocol:
             self.slots.remove(attempt)
             self.report_late(attempt, report)
         elif report is None or (attempt.lost and report.outcome == "LOST"):
-            # There is no result to send. The worker forgets the attempt, and lets its lease expire if it has not yet.
             self._late.running.discard(attempt)
             self._control.discard(attempt, "left_to_its_lease")
         elif attempt.lost:
@@ -426,7 +423,6 @@ class WorkerProtocol:
             self._outgoing.progress.append(attempt)
 
     def step(self, report: StepReport) -> None:
-        """Queue a step report. The handler waits until it is committed."""
         attempt = report.attempt
         attempt.step_reports.append(report)
         if report.reconcile is not None:

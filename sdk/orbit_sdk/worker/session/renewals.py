@@ -13,7 +13,7 @@ from orbit_sdk.worker.session.messages import Requests, renewal_item
 from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
 from orbit_sdk.worker.session.slots import Slots
 
-PROGRESS_SECONDS = 1.0  # How often the new progress of all attempts is sent.
+PROGRESS_SECONDS = 1.0
 
 
 class Renewals:
@@ -25,11 +25,10 @@ class Renewals:
         self._late = late
         self._outgoing = outgoing
         self._requests = requests
-        self.next_scan_at = 0.0  # When to look for leases that are due.
+        self.next_scan_at = 0.0
         self._next_progress_at = 0.0
 
     def lease_frames(self, now: float) -> list[str]:
-        """Return the renewals that are due. A lease is renewed after a third of its length."""
         if now < self.next_scan_at:
             return []
         # This is called for every batch of messages, and a scan visits every attempt, so scans are spaced out.
@@ -50,7 +49,7 @@ class Renewals:
             due.extend(attempt for attempt in self._slots if attempt.progress is not None and attempt not in queued)
         frames = []
         while due and self._requests.has_room_for_progress:
-            batch = dict.fromkeys(take_batch(due))  # This removes duplicates and keeps the order.
+            batch = dict.fromkeys(take_batch(due))
             # Since an attempt was queued, an ordinary renewal may have sent its progress, or it may have been dropped.
             attempts = [attempt for attempt in batch if attempt.progress and attempt.attempt_id in self._slots]
             if attempts:
@@ -58,7 +57,6 @@ class Renewals:
         return frames
 
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
-        """Return one `renew` for these attempts, and schedule their next renewals."""
         for attempt in attempts:
             # An awaited task may run on without a lease, and only the reply to a renewal can tell it to stop after all.
             is_polling = attempt.lost and attempt.is_awaited
@@ -67,7 +65,6 @@ class Renewals:
 
 
 def finish_after_progress(attempt: Attempt, outgoing: Outgoing) -> None:
-    """Queue a `finish` that was waiting for the attempt's last progress, once that has been sent."""
     if attempt.finish_awaits_progress and attempt.progress is None:
         attempt.finish_awaits_progress = False
         outgoing.finishes.append(attempt)

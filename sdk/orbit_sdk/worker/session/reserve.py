@@ -92,9 +92,6 @@ class Reserve:
         return min(stalled_at, overdue_at)
 
     def _resize(self, target_size: int) -> None:
-        """Set the size, unless the change is small.
-
-        Each change costs a message, and a smaller reserve makes the server revoke tasks.
-        """
+        """Ignore a small change: each costs a message, and shrinking makes the server revoke tasks."""
         if target_size > self.size * _GROWTH_MIN or target_size <= self.size // 2:
             self.size = min(target_size, self._size_max)

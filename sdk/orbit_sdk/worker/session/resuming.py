@@ -15,8 +15,6 @@ from orbit_sdk.worker.session.slots import Slots
 
 
 class Resumption:
-    """Rebuilds the queues of outgoing items after one `welcome`."""
-
     def __init__(self, host: Host, slots: Slots, outgoing: Outgoing, late: LateWork, *, is_draining: bool) -> None:
         self._host = host
         self._slots = slots
@@ -25,7 +23,6 @@ class Resumption:
         self._is_draining = is_draining
 
     def resume(self, server_attempts: Mapping[str, HeldAttempt], greatest_offered_id: str, now: float) -> None:
-        """Compare the worker's attempts with the server's, and queue what must be resent."""
         outgoing = self._outgoing
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
             queue.clear()  # The code below queues the unsent items again, together with the unacknowledged ones.

@@ -26,15 +26,14 @@ class Slots:
     """
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
-        self.max_starts = max_starts  # The limit from `--max-tasks`, if any.
+        self.max_starts = max_starts
         self.started = 0  # All handlers that were ever started.
         self.concurrency = concurrency
         self.policy = Policy.AGED  # The namespace's policy. Under AGED, offers start in the order of their arrival.
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
         self.running = 0  # Running handlers, including those that lost their lease.
         self.running_without_lease = 0
-        # Slots whose child process is still starting, as counted by `Runtime`. They get no task yet, because the task's
-        # timeout would run in the meantime.
+        # Slots whose child process is still starting. They get no task, whose timeout would run in the meantime.
         self.unready = 0
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
@@ -48,12 +47,10 @@ class Slots:
 
     @property
     def has_settled_slot(self) -> bool:
-        """Whether a slot is free by the server's count too."""
         return self.free > len(self._unsettled)
 
     @property
     def idle(self) -> bool:
-        """Whether no handler is running and every attempt is an offer that was not started."""
         return self.running == 0 and all(attempt.phase is Phase.OFFERED for attempt in self)
 
     @property
@@ -88,7 +85,6 @@ class Slots:
     # -- Offers
 
     def queue_offer(self, attempt: Attempt) -> None:
-        """Add an offer that waits for a slot. Its priority counts only in a STRICT namespace."""
         self.add(attempt)
         self._offer_count += 1
         priority = attempt.task.get("priority", 0) if self.policy is Policy.STRICT else 0
@@ -105,15 +101,12 @@ class Slots:
         return self._offers[0].attempt
 
     def take_offer(self) -> Attempt:
-        """Remove the offer that `next_offer` returned from the queue."""
         return heapq.heappop(self._offers).attempt
 
     def offers(self) -> list[Attempt]:
-        """Return the offers that wait, in the order in which they get slots."""
         return [offer.attempt for offer in sorted(self._offers) if self._is_waiting(offer.attempt)]
 
     def offers_without_slot(self) -> list[Attempt]:
-        """Return the offers that must wait until a handler ends."""
         return self.offers()[max(0, self.free) :]
 
     def _is_waiting(self, attempt: Attempt) -> bool:

@@ -42,13 +42,13 @@ class BlockageMonitor:
         self._intake = intake
         self._shutdown = shutdown
         self._log_event = log_event
-        self._awake_at = elapsed()  # the monotonic time of the last call of `report_stall`
+        self._awake_at = elapsed()
 
     def check(self, now: float) -> None:
         self._check_observers(now)
         if self._attempts or self._intake.is_loop_blocked:  # An idle worker must still notice the loop's recovery.
             self._check_coroutine_loop(now)
-        if self._attempts.stuck.watching:  # A cancelled handler has not ended yet.
+        if self._attempts.stuck.watching:
             self._check_cancelled_handlers(now)
 
     def report_stall(self) -> None:
@@ -56,14 +56,14 @@ class BlockageMonitor:
         previous_awake_at = self._awake_at
         self._awake_at = elapsed()
         seconds = self._awake_at - previous_awake_at
-        if seconds > self._protocol.leases.lease_seconds / 3:  # A lease is renewed after a third of its length.
+        if seconds > self._protocol.leases.lease_seconds / 3:
             handlers = self._attempts.running_handlers()
             if handlers:
                 self._log_event("stalled", seconds=round(seconds, 1), handlers=handlers)
 
     def _check_observers(self, now: float) -> None:
         self._attempts.report_known_outcomes(now, drain_ends_at=self._shutdown.drain_ends_at or math.inf)
-        self._intake.update_pause()  # The worker takes no tasks while too many attempts linger.
+        self._intake.update_pause()
         hanging_count = self._attempts.lingering.hanging(now)
         too_many_hang = hanging_count > self._protocol.profile.concurrency
         # One hanging observer is enough if it blocks the loop of all coroutine handlers.
@@ -72,28 +72,23 @@ class BlockageMonitor:
             self._shutdown.replace_process(OBSERVERS_BLOCKED)
 
     def _check_coroutine_loop(self, now: float) -> None:
-        """Leave async tasks to other workers while their loop is blocked."""
         is_blocked = self._runners.coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
         self._intake.set_loop_blocked(is_blocked)
         if is_blocked:
             for attempt in self._protocol.slots.unreported:
-                self._runners.withdraw(attempt)  # If it is a coroutine that has not begun, it returns to its queue.
+                self._runners.withdraw(attempt)
 
     def _check_cancelled_handlers(self, now: float) -> None:
-        """Reuse the slots of handlers that do not stop, and drain when only a restart can help."""
         stuck_handlers = self._attempts.stuck
         for attempt in stuck_handlers.newly_stuck(now):
             self._attempts.abandon(attempt)
             self._log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(stuck_handlers))
             if self._attempts.run_in(attempt) is RunIn.COROUTINE and self._intake.is_loop_blocked:
-                # The worker cannot just create a new loop, because the program's async HTTP or database clients and
-                # its locks are bound to this one.
+                # A new loop would not help, because the program's async clients and locks are bound to this one.
                 self._shutdown.drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
-        # Async Django tasks run in a third event loop, `lasting_loop`, which a stuck handler can block as well.
         if stuck_handlers and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
             self._shutdown.drain_for_restart("a task blocks the event loop of other async Django tasks")
-        # One outage of another service can leave a stuck handler in every slot, which must not stop the worker. So the
-        # process is replaced only when it has more stuck handlers than slots.
+        # One outage of another service can leave a stuck handler in every slot, which must not stop the worker.
         if len(stuck_handlers) > self._protocol.profile.concurrency:
             self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")
         hopeless = stuck_handlers.find_hopeless(now)

@@ -47,7 +47,7 @@ class Shutdown:
         self._recycling = recycling  # None unless this process has a supervisor.
         self._log_event = log_event
         self._loop = asyncio.get_running_loop()
-        self._interrupted: set[Attempt] = set()  # The attempts whose child processes `_end_drain` has killed.
+        self._interrupted: set[Attempt] = set()
         self.drain_ends_at: float | None = None  # None until a drain with a time limit begins.
 
     # -- Draining
@@ -62,12 +62,10 @@ class Shutdown:
             self._begin_drain()
 
     def drain(self) -> None:
-        """Drain and exit. Unlike with `stop`, a second call changes nothing."""
         if self._stopping.drain(elapsed()):
             self._begin_drain()
 
     def drain_within(self, seconds: float) -> None:
-        """Like `drain`, but with a timeout that may be shorter."""
         self.drain()
         self._limit_drain(seconds)
 
@@ -81,7 +79,6 @@ class Shutdown:
             await asyncio.sleep(OBSERVER_POLL_SECONDS)
 
     def unfinished(self) -> set[Attempt]:
-        """Return the attempts that the end of the drain has interrupted, and those without an acknowledged outcome."""
         return self._interrupted.union(self._protocol.slots.unreported)
 
     def _begin_drain(self) -> None:
@@ -94,15 +91,13 @@ class Shutdown:
         self._link.wake_writer()
 
     def _limit_drain(self, seconds: float) -> None:
-        """End the drain in `seconds`, unless it ends earlier anyway."""
         self.drain_ends_at = min(self.drain_ends_at or math.inf, elapsed() + seconds)
         self._loop.call_later(seconds, self._end_drain)
 
     def _end_drain(self) -> None:
         """Kill the busy child processes, and exit once their attempts are reported.
 
-        A killed child has certainly stopped, so its attempt can be reported now, and Orbit need not wait for the lease
-        to expire. A handler in a thread cannot be killed. It is reported after the process has exited.
+        A handler in a thread cannot be killed, so it is reported only after the process has exited.
         """
         in_children = [attempt for attempt in self._protocol.slots if self._attempts.run_in(attempt) is RunIn.PROCESS]
         self._interrupted.update(in_children)
@@ -139,7 +134,6 @@ class Shutdown:
             self._begin_drain()
 
     def follow_supervisor(self, now: float) -> None:
-        """Obey a supervisor's request to stop, check the limits, and ask for a replacement when one is due."""
         if self._recycling is None:
             return
         # The flag stays set. Without the second test, the next call would count as a second `stop`, and exit at once.
@@ -151,7 +145,6 @@ class Shutdown:
             self._recycling.request_replacement()
 
     def check_limits(self) -> None:
-        """Begin recycling if the process has reached `--max-tasks` or `--max-memory`."""
         if self._recycling is not None and not self._protocol.draining:
             reason = self._recycling.reached_limit(self._protocol.slots.started, self._pools.pids)
             if reason is not None:

@@ -30,7 +30,7 @@ def main() -> None:
         return
     # The reaper does this too, but it may be slower, and the subprocesses must be gone before a retry begins.
     if instructions["orphans"] is not None:
-        kill_orphans(*instructions["orphans"])  # the worker's process ID, its POSIX session and its subprocesses' mark
+        kill_orphans(*instructions["orphans"])
     failure = asyncio.run(_report(Credentials(**instructions["credentials"]), instructions["messages"]))
     if failure is not None:
         sys.exit(f"orbit: the unfinished tasks could not be reported, so their leases will expire: {failure}")

@@ -65,7 +65,7 @@ class ProcessExit:
             "credentials": {"url": credentials.url, "token": credentials.token, "use_proxy": credentials.use_proxy},
             "messages": messages,
             "lease_seconds": protocol.leases.lease_seconds,
-            "orphans": reaper_arguments(),  # How to recognize the subprocesses that tasks have started.
+            "orphans": reaper_arguments(),
         }
         with errors_printed("starting the process that reports unfinished tasks"):
             self._reporters = [*self._running_reporters(), _start_reporter(json.dumps(instructions))]
@@ -96,7 +96,6 @@ class ProcessExit:
         os._exit(status)
 
     def restart(self, command: Sequence[str]) -> NoReturn:
-        """Replace this process with `command`, after the reports."""
         flush_stdout()
         self._become_waiter(command=command)
         replace_process(command)

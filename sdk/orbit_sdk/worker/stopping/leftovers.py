@@ -23,7 +23,7 @@ def abandon_leftovers(*, at: float, status: int) -> None:
     """
     exiting = threading.Event()  # The interpreter is about to join its threads.
     joined = threading.Event()  # It has joined them all.
-    timer = ExitTimer(status)  # Once started, it ends the process when its time is up.
+    timer = ExitTimer(status)
 
     def abandon() -> None:
         exiting.wait()

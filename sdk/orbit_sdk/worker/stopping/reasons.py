@@ -36,7 +36,6 @@ class Stopping:
 
     @property
     def has_deadline(self) -> bool:
-        """Whether the drain timeout has begun."""
         return bool(self.reasons & _WITH_DEADLINE)
 
     def stop(self, now: float) -> bool:
@@ -65,7 +64,6 @@ class Stopping:
         """Whether a task should hand back now, so that the drain timeout does not interrupt it in a step."""
         if not self.has_deadline:
             return False
-        # Handing a task back releases its resource key, so such a task first gets a chance to finish.
         return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
@@ -82,7 +80,6 @@ class Stopping:
         return is_due
 
     def _drain_for(self, reason: StopReason, now: float) -> bool:
-        """Add a reason that has a deadline, and return whether it is the first such reason."""
         is_first = not self.has_deadline
         if is_first:
             self._keeps_resource_keys_until = now + self._key_holding_seconds

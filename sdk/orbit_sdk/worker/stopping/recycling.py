@@ -19,7 +19,7 @@ class Recycling:
     max_memory_mib: int | None
     request_replacement: Callable[[], None]
     stop_requested: bool = False  # Set by a signal handler, and polled by the worker's event loop.
-    _measure_at: float = 0.0  # The earliest time for the next exact measurement.
+    _measure_at: float = 0.0
 
     def reached_limit(self, started: int, child_pids: Callable[[], Iterable[int]]) -> str | None:
         """Describe the limit that is reached after `started` attempts, if any.

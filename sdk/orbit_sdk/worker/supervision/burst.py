@@ -26,7 +26,7 @@ from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.worker")
 POLL_SECONDS = 0.25
-UPDATE_SECONDS = 2.0  # between two runs of `Burst.updates`
+UPDATE_SECONDS = 2.0
 PATIENCE_SECONDS = 60.0  # The longest wait for errors to end, and for due work other than tasks.
 # A second round finds the tasks that the first round's chores have enqueued, or that another relay has sent.
 QUIET_ROUNDS = 2
@@ -51,11 +51,10 @@ class Burst:
     updates: Sequence[Callable[[], object]] = ()  # The chores that also run periodically while tasks are left.
     is_done: bool = field(default=False, init=False)  # The command reads it to tell this ending from a failure.
     _update_at: float = field(default=0.0, init=False)
-    _worked_at: float = field(default_factory=time.monotonic, init=False)  # `_has_work` counts its patience from here.
+    _worked_at: float = field(default_factory=time.monotonic, init=False)
 
     def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
-        """Poll until the work is done, and then call `drain`. This runs as a background job."""
-        checked_at = time.monotonic()  # When a check last ended without an error.
+        checked_at = time.monotonic()
         while not stopping.wait(POLL_SECONDS):
             try:
                 self.is_done = self._has_finished()
@@ -88,13 +87,9 @@ class Burst:
         return not is_sending and not has_work
 
     def _has_work(self) -> bool:
-        """Ask Orbit whether it has work for which the command should keep running.
-
-        The command waits for tasks however long they take. Other due work may never get done, so the command waits for
-        it for at most PATIENCE_SECONDS.
-        """
+        """Whether Orbit has work left. Other work than tasks may never get done, so the wait for it is limited."""
         due = self._ask()
-        if due in ("TASKS", "NOTHING"):  # No other kind of work is keeping the command waiting.
+        if due in ("TASKS", "NOTHING"):
             self._worked_at = time.monotonic()
             return due == "TASKS"
         is_overdue = time.monotonic() - self._worked_at >= PATIENCE_SECONDS
@@ -107,7 +102,7 @@ class Burst:
     def _ask(self) -> str:
         """Ask Orbit what is due for this worker. MAINTENANCE means a due task or schedule that is not queued yet."""
         handlers = [(handler.name, handler.version) for handler in self.worker.handlers]
-        handlers.append((FLOW_HANDLER, FLOW_VERSION))  # Every worker has this built-in handler for chains and groups.
+        handlers.append((FLOW_HANDLER, FLOW_VERSION))
         request = {
             "worker_name": self.worker.name,
             "queue_ids": self.worker.queue_ids,
@@ -132,13 +127,9 @@ class Burst:
 
 
 def share_name(worker: Worker) -> None:
-    """Pass the worker's name to the supervised processes, which would otherwise each choose their own.
-
-    When `Burst` asks what is due, Orbit counts a running task only if a worker with the given name runs it.
-    """
+    """Pass the worker's name to the supervised processes, because Orbit counts running tasks by that name."""
     os.environ[_NAME_VARIABLE] = worker.name
 
 
 def take_shared_name(worker: Worker) -> None:
-    """In a supervised process, give the worker the name from `share_name`, if there is one."""
     worker.name = os.environ.pop(_NAME_VARIABLE, worker.name)

@@ -23,8 +23,6 @@ STARTUP_SECONDS = 600.0  # How long a child may take until it sends CONFIGURED.
 
 
 class Notice(bytes, enum.Enum):
-    """What a child tells its supervisor."""
-
     CONFIGURED = b"c"  # Its worker starts. A later exit is never taken for a configuration error.
     REPLACE = b"r"  # It is draining, and its replacement need not wait for it.
     REFUSED = b"x"  # Orbit refused its worker, and would refuse a replacement too.
@@ -58,7 +56,6 @@ class Child:
         self._beat: Beat | None = None
 
     def poll(self) -> int | None:
-        """Read new notices and beats, and return the exit status if the process has ended."""
         status = self.process.poll()  # First, so that no notice of an ended process is missed.
         with suppress(BlockingIOError):
             received = self.socket.recv(64)
@@ -69,8 +66,7 @@ class Child:
 
     def _read_beats(self) -> None:
         now = time.monotonic()
-        # Each poll adds at most BEAT_SECONDS. A longer gap between polls means that the supervisor was frozen too, as
-        # by `docker pause`, and that must not count as the child's silence.
+        # A longer gap means that the supervisor was frozen too, as by `docker pause`, which is not the child's silence.
         self.silent_seconds += min(now - self._polled_at, BEAT_SECONDS)
         self._polled_at = now
         with suppress(BlockingIOError, ConnectionError):  # macOS reports the exit of the child as a reset.
@@ -81,7 +77,6 @@ class Child:
 
     @property
     def running(self) -> int:
-        """The number of attempts that it was running at its last beat."""
         return 0 if self._beat is None else self._beat.running
 
     @property
@@ -104,7 +99,6 @@ class Child:
         return self._beat is not None and self.is_silent and self.silent_seconds > self._beat.timeout_seconds
 
     def drain(self) -> None:
-        """Ask it to finish its running tasks and exit."""
         with suppress(OSError):  # It has already exited.
             self.socket.shutdown(socket.SHUT_WR)
 

@@ -62,7 +62,6 @@ class Health:
 
     @property
     def is_connected(self) -> bool:
-        """Whether a worker process has recently been connected to a server."""
         return self._connected_at >= time.monotonic() - READY_SECONDS
 
     def liveness_problems(self) -> list[str]:
@@ -111,7 +110,7 @@ class _Server(ThreadingTCPServer):
 
     allow_reuse_address = True
     daemon_threads = True
-    timeout = 0.2  # How often `serve_health_checks` looks whether it must stop.
+    timeout = 0.2
 
     def __init__(self, host: str, port: int, health: Health) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET

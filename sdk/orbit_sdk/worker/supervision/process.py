@@ -28,12 +28,10 @@ from orbit_sdk.worker.supervision.supervisor import ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
 SIGNAL_AGAIN_SECONDS = 1.0
-LEFTOVER_SECONDS = 5.0  # How long the exit waits for threads and processes that tasks have left running.
+LEFTOVER_SECONDS = 5.0
 
 
 class SupervisedProcess:
-    """The child's side of the link to its supervisor."""
-
     def __init__(self, link: socket.socket, pulse: socket.socket, options: ProcessOptions) -> None:
         self._link = link
         self._pulse = pulse
@@ -86,7 +84,6 @@ class SupervisedProcess:
             self._worker._call_soon(Runtime.wake)  # The event loop polls the flag, but rarely while it is idle.
 
     def _watch_supervisor(self) -> None:
-        """Wait until the supervisor closes the link or dies, and then stop this process."""
         with suppress(ConnectionError):  # A killed supervisor may have left notices unread.
             self._link.recv(1)
         self._request_stop()
@@ -124,7 +121,7 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
     choose the exit status itself, so `is_done` tells it whether the work of `--burst` is done.
     """
     unfinished: int | None = None
-    with stop_signals(worker.stop) as signals:  # `signals` lists the stop signals received so far.
+    with stop_signals(worker.stop) as signals:
         try:
             unfinished = worker.run(json=json, signals=False)
         except WorkerStuck as error:

@@ -35,7 +35,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
             exit_code = _wait(child, folder, fingerprint_at_start, signals, is_service)
             has_changed = fingerprint(folder) != fingerprint_at_start
             is_service = is_service and not has_changed
-            if is_service and exit_code >= 0:  # A negative code means that a signal killed the child.
+            if is_service and exit_code >= 0:
                 break
             if not signals:
                 if exit_code < 0 and not has_changed:
@@ -66,10 +66,7 @@ def stop_with_reloader() -> None:
 def _wait(
     child: subprocess.Popen[bytes], folder: Path, fingerprint_at_start: int, signals: list[int], is_service: bool
 ) -> int:
-    """Wait until the child must be restarted or the reloader must stop, and return the child's exit code.
-
-    A changed file or a request to stop makes the child drain, and a second request makes it exit.
-    """
+    """Wait until the child must be restarted or the reloader must stop, and return the child's exit code."""
     has_changed = is_draining = False
     while True:
         time.sleep(SIGNAL_POLL_SECONDS)

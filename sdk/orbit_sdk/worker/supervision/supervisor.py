@@ -61,7 +61,7 @@ class _Position:
 
     current: Child | None = None
     predecessors: list[Child] = field(default_factory=list)
-    start_at: float = 0.0  # When to start a process, if `current` is None.
+    start_at: float = 0.0
     restart_seconds: float = RESTART_SECONDS_MIN  # The delay after the next failure. It doubles each time.
 
     @property
@@ -71,13 +71,11 @@ class _Position:
 
 @dataclass
 class Supervisor:
-    """Runs `command` in `processes` child processes."""
-
     command: Sequence[str]
     processes: int
     log: EventLog
     worker: Worker  # It is not run, but has the same options as the children's workers.
-    on_beat: Callable[[Beat], None]  # Passes the children's beats on to the health checks.
+    on_beat: Callable[[Beat], None]
     _is_draining: bool = False
     _positions: list[_Position] = field(default_factory=list)
     _failure: OrbitError | None = None
@@ -125,7 +123,6 @@ class Supervisor:
         return children
 
     def _wait(self, seconds: float, *others: socket.socket) -> None:
-        """Sleep until the next poll, until a child sends a notice or closes its socket, or `others` can be read."""
         poller = select.poll()
         for other in others:
             poller.register(other, select.POLLIN)
@@ -191,7 +188,7 @@ class Supervisor:
 
     def _on_exit(self, position: _Position, child: Child, status: int) -> None:
         name = f"worker process {child.process.pid}"
-        is_configured = Notice.CONFIGURED in child.notices  # It got as far as starting its worker.
+        is_configured = Notice.CONFIGURED in child.notices
         is_recycled = is_configured and status == 0  # Its worker ran and stopped cleanly, so it is replaced at once.
         if is_recycled or time.monotonic() - child.started_at >= STABLE_SECONDS:
             position.restart_seconds = RESTART_SECONDS_MIN
@@ -215,7 +212,7 @@ class Supervisor:
         deadline = time.monotonic() + self.worker.drain_timeout  # A silent child cannot enforce this itself.
         while running := [child for child in children if child.poll() is None]:
             for child in running:
-                if len(signals) > 1:  # A second signal has asked to stop at once.
+                if len(signals) > 1:
                     child.kill()
                 elif child.is_overdue or (child.is_silent and time.monotonic() >= deadline):
                     self._kill_silent(child)

@@ -16,8 +16,6 @@ _RECORDS_PER_HANDLER = 4
 
 
 class BranchChildren:
-    """The recorded children of a task's branches, as one attempt knows them."""
-
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.unreached = {name for name in journal.done if step_codec.is_branch_child_name(name)}

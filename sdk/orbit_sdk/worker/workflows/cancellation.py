@@ -29,8 +29,6 @@ _of_coroutine: ContextVar[Cancellation | None] = ContextVar("orbit_cancellation"
 
 
 class Cancellation:
-    """What one attempt knows about a cancel of its task, and what it has done since."""
-
     def __init__(self) -> None:
         self.is_requested = False
         self.has_lost_lease = False
@@ -70,8 +68,6 @@ class Cancellation:
 
 @dataclass(frozen=True, slots=True)
 class CancelCheck:
-    """Decides whether one operation may begin."""
-
     cancellation: Cancellation = field(default_factory=Cancellation)
     is_undo: bool = False
 

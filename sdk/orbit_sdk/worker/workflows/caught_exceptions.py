@@ -28,8 +28,6 @@ from orbit_sdk.worker.workflows.exception_records import is_faithful, rebuilt, r
 
 @dataclass(eq=False)
 class _StepException:
-    """An exception that one call of a step raised, and what the task has done since."""
-
     step: str
     record_name: str
     error: Exception
@@ -47,15 +45,12 @@ class _StepException:
         return not self.siblings or current_task() not in self.siblings
 
     def is_commit_outstanding(self) -> bool:
-        """Whether this attempt has sent the record, and its commit is still pending or has failed."""
         if self.commit is None:
             return False
         return not self.commit.done() or self.commit.exception() is not None
 
 
 class CaughtExceptions:
-    """The exceptions of one attempt's steps. `write` adds a record."""
-
     def __init__(self, done: Mapping[str, Any], write: Callable[[str, object], Future[None]]) -> None:
         self._done = done
         self._write = write
@@ -198,7 +193,6 @@ def _retried_steps(failures: list[_StepException]) -> set[str]:
 
 
 def _chain(error: BaseException, link: str) -> set[int]:
-    """Return the ids of `error`, of the exceptions that the attribute `link` leads to, and of the members of groups."""
     error_ids: set[int] = set()
     unvisited: list[BaseException | None] = [error]
     while unvisited:

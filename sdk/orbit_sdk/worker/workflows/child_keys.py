@@ -21,8 +21,6 @@ Find = Callable[[str], Task | None]  # returns the task that has an idempotency 
 
 
 class ChildKeys:
-    """The keys of one attempt's published children."""
-
     def __init__(self, task_id: str) -> None:
         self._prefix = key_prefix(task_id)
         self._handler: object = None  # the thread and the asyncio task in which the handler runs

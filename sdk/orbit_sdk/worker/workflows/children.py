@@ -18,7 +18,7 @@ from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
 
-TaskDefinition: TypeAlias = Any  # an App task or a Django task
+TaskDefinition: TypeAlias = Any
 
 
 class Parent(Caller, Protocol):
@@ -71,11 +71,9 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
         publisher.expect(handler)
         version = options.get("version") or child.handler_version
-        # A submission does not refer to its task. So the parent remembers how to convert the child's result.
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides = _overridden_fields(child, options)
     child = replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
-    # In a Django project with several tenants, a task gets its tenant's keys and tags. A handler's are unchanged.
     return within_tenant(handler, child, parent.task.tags)
 
 
@@ -105,8 +103,7 @@ def submission_of_child(
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
     submission: SubmitTask = task.request(args, kwargs)
     if task.priority is not None:
-        # An earlier attempt may have submitted this child under a release before 1.6.0, which left the priority out.
-        # This note lets the publisher answer an idempotency conflict by submitting the child without its priority.
+        # Releases before 1.6.0 left the priority out, so after a conflict the publisher tries the child without it.
         publisher.declared_priorities.add((submission.handler, task.priority))
     # A task without a priority of its own gets None, and so inherits the parent's instead of the App's default.
     return replace(submission, priority=task.priority)
@@ -121,7 +118,6 @@ def within_tenant(task: Any, child: SubmitTask, parent_tags: Sequence[str]) -> S
 @singledispatch
 def result_of_child(task: Any, result: Any) -> Any:
     """Give a child's result the types that its task declares. The Django integration registers its tasks here."""
-    # `_types` has an App task's annotations. `unwrapped` only removes the mark that says that a result has a type.
     return task._types.result(result) if hasattr(task, "_types") else unwrapped(result)
 
 
@@ -132,7 +128,6 @@ def with_restored_result(parent: Parent, child: SubmitTask, outcome: ChildOutcom
 
 
 def _arguments(name: str, positional: Any, options: ChildOptions) -> Sequence[Any]:
-    """Return a task's positional arguments, given in place of the payload (as in `apply_async`) or as `args`."""
     if positional is not None and "args" in options:
         raise TypeError(f"{name}: pass the arguments either after the task or as args=, not both")
     args = options.get("args", ()) if positional is None else positional

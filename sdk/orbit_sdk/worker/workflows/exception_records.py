@@ -19,14 +19,12 @@ _STAND_IN: Final = "_orbit_stand_in"  # marks a class that only has the name of 
 
 
 class ExceptionRecord(TypedDict):
-    """The JSON form of an exception."""
-
     classes: list[str]  # the class and its bases
     message: str
     args: list[object]
     attributes: dict[str, object]
     objects: dict[str, dict[str, int]]  # The integer members of the other attributes, such as a response's status code.
-    members: list["ExceptionRecord"]  # of an ExceptionGroup
+    members: list["ExceptionRecord"]
     is_complete: bool  # whether every argument and attribute comes back unchanged
 
 
@@ -71,7 +69,6 @@ def rebuilt(record: ExceptionRecord) -> Exception:
 
 
 def is_faithful(error: Exception, record: ExceptionRecord) -> bool:
-    """Whether the rebuilt `error` has the class and all the data of the original."""
     return record["is_complete"] and _path(type(error)) == record["classes"][0]
 
 

@@ -18,8 +18,6 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """Digests of the children of one gather."""
-
     ordered: str  # of the children in the given order
     unordered: str  # of the same children in any order
 

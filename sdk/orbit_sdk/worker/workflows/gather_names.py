@@ -19,8 +19,6 @@ from orbit_sdk.worker.workflows.step_codec import GatherRecord
 
 
 class GatherNames:
-    """The names of one attempt's gathers."""
-
     def __init__(self, done: Mapping[str, Any]) -> None:
         self._done = done
         self._taken: set[str] = set()
@@ -30,7 +28,6 @@ class GatherNames:
         self._lock = threading.Lock()
 
     def choose(self, given: str | None, children: Sequence[SubmitTask], scope: str | None, *, in_branch: bool) -> str:
-        """Count a call of `gather`, and return the name of its record."""
         with self._lock:
             # Release 1.0.0 numbered all of a task's gathers in one series, and recorded no fingerprints. If the next
             # name of that series has such a record, this gather keeps that name.
@@ -50,7 +47,6 @@ class GatherNames:
             return name
 
     def has_unreached(self, scope: str | None) -> bool:
-        """Whether an earlier attempt recorded an unnamed gather in this scope that this attempt has not reached."""
         with self._lock:
             unreached = (name for name in self._recorded if name not in self._taken)
             return any(step_codec.is_default_gather_name(name, scope) for name in unreached)

@@ -19,8 +19,6 @@ _RECORD_BYTES = 200  # An allowance for the record of a whole gather, apart from
 
 
 class GatherParts:
-    """The recorded parts of the gather `name`."""
-
     def __init__(self, name: str, done: Mapping[str, Any]) -> None:
         self._gather = name
         self._parts: list[GatherPart] = []
@@ -33,7 +31,6 @@ class GatherParts:
 
     @property
     def task_ids(self) -> dict[int, str]:
-        """The submitted children by their position in the gather."""
         return {position: task_id for part in self._parts for position, task_id in part.task_ids.items()}
 
     @property

@@ -36,8 +36,6 @@ CAPACITY_POLL_MAX = timedelta(seconds=60)  # between two tries to submit childre
 
 @dataclass(frozen=True, slots=True)
 class Gather:
-    """One call of `ctx.gather`."""
-
     name: str
     children: Sequence[SubmitTask]
     submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
@@ -47,8 +45,6 @@ class Gather:
 
 
 class Gathers:
-    """The gathers of one attempt."""
-
     def __init__(
         self, task: CallingTask, journal: Journal, waits: Waits, now: Callable[[], datetime], numbers: Numbers
     ) -> None:
@@ -73,12 +69,11 @@ class Gathers:
         return [outcomes[position] for position in order]
 
     def _submit_children(self, gather: Gather) -> Work:
-        """Submit the children and record the gather. If a queue fills up, wait for capacity instead."""
         fingerprint = Fingerprint.of(gather.children)
         parts = GatherParts(gather.name, self._journal.done)
         if not parts.have_order(fingerprint.ordered):
             raise children_changed(gather.name)
-        unchecked = parts.unchecked  # The children in parts that have no fingerprint to compare.
+        unchecked = parts.unchecked
         if unchecked:
             yield from _require_same_children(gather, unchecked)
         self._check_limits(gather, fingerprint)
@@ -92,7 +87,6 @@ class Gathers:
         except BacklogFull as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
             yield from self._wait_for_capacity(gather, parts, fingerprint.ordered, accepted)
-            # The task could not wait, so it gets the error that the queue or the application is full.
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = [task_ids[position] for position in sorted(task_ids)]
@@ -153,7 +147,7 @@ class Gathers:
         if recorded is not None and not is_reordered and gather.strict:
             raise children_changed(gather.name)
         submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
-        if submitted is None:  # They have been pruned.
+        if submitted is None:
             if is_reordered:  # The old order cannot be found out.
                 raise children_changed(gather.name)
             return same_order  # Only their number was left to compare.
@@ -187,7 +181,6 @@ class Gathers:
 
 
 def _require_same_children(gather: Gather, task_ids: Mapping[int, str]) -> Work:
-    """Raise Fail unless each of these tasks does the work of the child at its position."""
     submitted = yield Call(gather.read_tasks, (list(task_ids.values()),), blocks=True)
     if submitted is None:
         raise Fail(

@@ -28,8 +28,6 @@ class ReportStep(Protocol):
 
 
 class Journal:
-    """The records that one attempt knows."""
-
     def __init__(self, recorded: Sequence[Mapping[str, Any]], report: ReportStep, numbers: Numbers) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
         self.wait_kinds: dict[str, str] = {step["name"]: step["wait"] for step in recorded if step.get("wait")}
@@ -55,11 +53,7 @@ class Journal:
                     raise
 
     def record_result(self, name: str, result: Any) -> Work:
-        """Record the return value of a step's function.
-
-        A result such as `{"until": …}` looks like the record of a sleep, so a later attempt would refuse it as another
-        kind of step. A *marker* is then recorded first, which says that the value is a result.
-        """
+        """Record a step's return value. One that looks like the record of a wait gets a *marker* first."""
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
             yield from self.record(step_codec.result_marker_name(name), None)
         return (yield from self.record(name, result))
@@ -93,7 +87,7 @@ def kind_changed(name: str) -> Fail:
 
 
 def _encoded(name: str, result: object) -> str:
-    text = encode_text(marked(result), level=_RESULT_LEVEL)  # `marked` tags Decimals, so that they can be restored.
+    text = encode_text(marked(result), level=_RESULT_LEVEL)
     if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
         raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
     return text

@@ -86,7 +86,6 @@ class ChildPublisher:
 
     @property
     def policy(self) -> Policy | None:
-        """The namespace's policy, if the credentials name it."""
         return self._credentials.policy
 
     def create_missing_queues(self) -> None:
@@ -116,7 +115,6 @@ class ChildPublisher:
             raise
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
-        """Submit one child under an idempotency key. After a conflict, try the forms that older releases sent."""
         try:
             return self._publish(key, task)
         except IdempotencyConflict:
@@ -147,7 +145,6 @@ class ChildPublisher:
         return list(task_ids.values())
 
     def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:
-        """Yield the index and the id of each accepted item, and then raise the first refusal."""
         results = _retry_until_known(partial(self._submit_together, items))
         if results is None:
             for index, item in enumerate(items):
@@ -166,14 +163,13 @@ class ChildPublisher:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid
             return None
-        # After a conflict, `publish` tries the forms that older releases sent.
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
         # The caller needs the ids of all accepted items, even if a full queue has refused others. An item with an
         # unknown outcome may have been accepted, so the batch is repeated if the first other failure is of that kind.
         other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
-        if other_failures and other_failures[0].to_repeat:  # Its outcome is unknown, or it was not attempted.
-            raise OutcomeUnknown(str(other_failures[0].error))  # `_retry_until_known` sends the batch again.
+        if other_failures and other_failures[0].to_repeat:
+            raise OutcomeUnknown(str(other_failures[0].error))
         return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
@@ -208,10 +204,7 @@ class ChildPublisher:
         return outcomes
 
     def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
-        """Return these children of one parent by id, from the list of its children instead of one request for each.
-
-        The first task is read on its own, because it names the parent.
-        """
+        """Return these children of one parent by id, from the list of its children instead of one request for each."""
         first = self.client.get_task(task_ids[0])
         siblings: dict[str, TaskSummary] = {first.task_id: first}
         missing = set(task_ids[1:])
@@ -224,14 +217,12 @@ class ChildPublisher:
         return siblings
 
     def use(self, credentials: Credentials) -> None:
-        """Switch to another server or a rotated token."""
         with self._lock:
             client, self._client, self._credentials = self._client, None, credentials
         if client is not None:
             client.close()
 
     def close(self) -> None:
-        """Close the HTTP client. A later call creates a new one."""
         self.use(self._credentials)
 
 

@@ -65,7 +65,6 @@ class Answer:
     error: Report | None = None
 
     def members(self) -> tuple[str, Raw | None, ErrorReport | None]:
-        """Return the members `finding`, `result` and `error` of the message `answer`."""
         return self.finding.value, raw(self.result), None if self.error is None else self.error.error_report
 
 

@@ -32,7 +32,7 @@ class SignalWaits:
         self._journal = journal
         self._waits = waits
         self._now = now
-        self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()  # counts waits by signals and scope
+        self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()
         self._alternatives: set[str] = set()  # the signals of the pending waits for any of several
         self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
 
@@ -53,7 +53,6 @@ class SignalWaits:
         return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
 
     def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None, admit: Admit) -> Work:
-        """Return the name and the payload of the first of the signals, or None after the timeout."""
         done = self._journal.done
         timeout_name = step_codec.timeout_name(name)
         if timeout_name in done:  # It timed out in an earlier attempt, so a signal that has arrived since is ignored.
@@ -83,10 +82,7 @@ class SignalWaits:
         return None
 
     def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
-        """Return the name and the payload of the signal that arrived first, or None if none has arrived.
-
-        Orbit lists the records in the order of their arrival, so a later signal cannot change the answer.
-        """
+        """Return the name and the payload of the first signal, or None. Orbit lists records in the order of arrival."""
         by_record = {step_codec.signal_name(signal): signal for signal in signals}
         records = self._journal.done.copy()  # Another thread may add one.
         for name, payload in records.items():
@@ -95,7 +91,6 @@ class SignalWaits:
         return None
 
     def _deadline(self, name: str, signals: Sequence[str], seconds: float | None) -> Work:
-        """Return the wait's recorded deadline, or None if it has no timeout."""
         is_named_after_signal = name in signals
         if is_named_after_signal:
             if seconds is None:
@@ -111,7 +106,6 @@ class SignalWaits:
         Branches can together wait for more than the WAIT_SIGNALS_MAX signals that Orbit watches. A wait for one signal
         is then merely delayed, but a wait for any of several could hang, if only the omitted signal ever arrives.
         """
-        # `pending` is the wait that the attempt reports to Orbit, so it lists the signals that will be watched.
         if self._alternatives.issubset(self._waits.pending.get("signals", ())):
             return None
         rule = f"with wait_for_any, all branches together can wait for at most {WAIT_SIGNALS_MAX} signals"
@@ -122,7 +116,6 @@ def checked_signals(names: Iterable[str]) -> list[str]:
     """Return the distinct names. Raises ConfigError."""
     if isinstance(names, str) or not isinstance(names, Iterable):
         raise ConfigError(f"wait_for_any: names must be a list of signal names, not {names!r}")
-    # The keys of a dictionary remove duplicates and keep the order.
     checked = {checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX): None for name in names}
     if not 1 <= len(checked) <= WAIT_SIGNALS_MAX:
         raise ConfigError(f"wait_for_any: names must have 1 to {WAIT_SIGNALS_MAX} elements, not {len(checked)}")

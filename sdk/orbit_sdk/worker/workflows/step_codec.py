@@ -33,7 +33,6 @@ class WrongFormat(ValueError):
 
 
 def encode_deadline(until: datetime) -> dict[str, str]:
-    """Return the record of the end of a sleep, or of the timeout of a wait for a signal."""
     return {"until": f"{until.astimezone(UTC):%Y-%m-%dT%H:%M:%S.%f}Z"}
 
 
@@ -98,7 +97,6 @@ def decode_exception(value: Mapping[str, Any]) -> ExceptionRecord:
 
 
 def is_wait_record(value: object) -> bool:
-    """Whether the value has the form in which a sleep, a wait for a signal or a gather is recorded."""
     if _has_members(value, "until"):
         return _DEADLINE.fullmatch(str(value["until"])) is not None
     return is_gather(value)
@@ -117,7 +115,6 @@ def needs_result_marker(result: object) -> bool:
 
 
 def result_marker_name(step: str) -> str:
-    """Name the record which says that the step returned a value that only looks like a wait's record."""
     return f"result of step {digest([step])}"
 
 
@@ -132,7 +129,6 @@ def signal_wait_name(signals: Sequence[str], scope: str | None, number: int) -> 
 
 
 def timeout_name(wait: str) -> str:
-    """Name the record which says that the wait has timed out."""
     return f"{wait}:over"
 
 
@@ -142,7 +138,6 @@ def try_name(task_id: str, step: str, number: int) -> str:
 
 
 def gather_name(number: int, scope: str | None = None) -> str:
-    """Return the default name of a gather."""
     return f"gather {number}{_in_scope(scope)}"
 
 
@@ -167,7 +162,6 @@ def _in_scope(scope: str | None) -> str:
 
 
 def outcomes_name(gather: str) -> str:
-    """Name the record that has a copy of the outcomes of the gather's children."""
     return f"{gather}:ended"
 
 

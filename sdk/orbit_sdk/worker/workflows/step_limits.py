@@ -26,7 +26,6 @@ def has_room(done: Mapping[str, Any], *, size: int, steps: int = 1) -> bool:
 
 
 def require_room(done: Mapping[str, Any], what: str, *, size: int) -> None:
-    """Raise Fail unless one more step with `size` bytes fits."""
     if not has_room(done, size=size):
         limits = f"{STEPS_MAX} steps or {STEP_RESULTS_BYTES_MAX} bytes of results"
         raise Fail("STEP_LIMIT", f"with {what}, the task would have more than {limits}")

@@ -24,17 +24,14 @@ class StepRunner:
 
 @dataclass(frozen=True, slots=True)
 class StepOptions:
-    """The options of one step, as `Context.using` documents them.
+    """The options of `Context.using`. They are checked only when a step uses them, so that an error can name it."""
 
-    The values are checked only when a step uses them, so that an error can name the step.
-    """
-
-    once: bool  # The step is not repeated if it is interrupted. The task becomes UNKNOWN instead.
-    refused: object  # The exception classes which show that a step with `once` has had no effect.
-    atomic: object = False  # True or a database's alias, to run the step in a transaction.
-    reconcile: object = None  # The function that finds out whether an interrupted step took effect.
-    reconcile_after: object = None  # The time after the interruption from which Orbit trusts the answer NotDone.
-    retry: object = None  # The step's own retry policy.
+    once: bool
+    refused: object
+    atomic: object = False
+    reconcile: object = None
+    reconcile_after: object = None
+    retry: object = None
 
     def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """Return the JSON with which any worker can call the step's reconcile function, or None. Raises ConfigError."""

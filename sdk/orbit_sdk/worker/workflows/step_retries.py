@@ -31,8 +31,8 @@ class StepRetry:
     ctx: Caller
     policy: RetryPolicy
     is_default: bool
-    retry_on: tuple[type[BaseException], ...] | None  # None if the task does not name the exceptions to retry.
-    may_run_at: Callable[[datetime], bool]  # Whether the task can still run at that time.
+    retry_on: tuple[type[BaseException], ...] | None
+    may_run_at: Callable[[datetime], bool]
 
     @property
     def tries_max(self) -> int:
@@ -42,7 +42,7 @@ class StepRetry:
 
     def applies_to(self, error: BaseException) -> bool:
         """Whether a task with this policy would be retried after the error."""
-        is_safe = self.policy.mode == RetryMode.SAFE  # The work is declared safe to repeat.
+        is_safe = self.policy.mode == RetryMode.SAFE
         if isinstance(error, Fail):
             return is_safe and error.retryable
         if isinstance(error, WaitTimeout):  # The timeout is recorded, so another try would time out again.
@@ -51,11 +51,9 @@ class StepRetry:
             return True
         if isinstance(error, BaseExceptionGroup):
             return all(map(self.applies_to, error.exceptions))
-        # Any other error is retried only if the work is safe to repeat, and `retry_on` does not limit the errors.
         return is_safe and self.retry_on is None
 
     def backoff(self, error: Exception, tries: int) -> timedelta:
-        """Return how long to wait after the step has failed `tries` times, most recently with `error`."""
         if isinstance(error, Retry) and error.after_ms is not None:
             return timedelta(milliseconds=error.after_ms)
         policy_json = self.policy.as_json()
@@ -67,8 +65,6 @@ class StepRetry:
 
 
 class Tries:
-    """The failed tries of a task's steps, as one attempt knows them."""
-
     def __init__(self, journal: Journal, now: Callable[[], datetime]) -> None:
         # The errors of steps that get no further try. If the task fails with one, the task is not retried either.
         self.final_errors: list[Exception] = []
@@ -85,7 +81,6 @@ class Tries:
         return suspended
 
     def is_final(self, error: BaseException) -> bool:
-        """Whether the error, or a member of the group, comes from a step that is not tried again."""
         if any(error is final_error for final_error in self.final_errors):
             return True
         return isinstance(error, BaseExceptionGroup) and any(map(self.is_final, error.exceptions))
@@ -127,7 +122,6 @@ class Tries:
 
 
 def _failure(step: str, place: str, error: Exception) -> Fail:
-    """Return the error of a failed try as Orbit shows it. `place` names the step and the try."""
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     kind = type(error)
     details = {"step": step, "exception_class": f"{kind.__module__}.{kind.__qualname__}"}

@@ -17,8 +17,7 @@ from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 
-# The converted result of a task is wrapped too, with the mark "$orbit.typed". A step may return such a wrapped result
-# as plain JSON, and must get it back unchanged. So steps use another mark.
+# A task's result has the mark "$orbit.typed". Steps use another, so that they can return such a result unchanged.
 _MARK = "$orbit.value"
 
 

@@ -56,17 +56,16 @@ from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
 T = TypeVar("T")
-Store = Callable[[object], object]  # converts the return value of a step to what is recorded
+Store = Callable[[object], object]
 _REFUSALS_MAX = 10  # how often a canceled task may call one step
 
 
 def _exception_changed(name: str, error: Exception) -> Fail:
-    """Return the error for a task that handled a step's exception in an earlier attempt, but not the rebuilt one."""
     problem = f"the task raised {type(error).__name__} instead of handling the recorded exception of step {name!r}"
     return Fail(STEP_CHANGED, f"{problem}: keep that exception's class, and read only its JSON attributes")
 
 
-_inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)  # set during a once step
+_inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)
 # The step whose function is running in this context, and the `Steps` that it belongs to.
 _current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_step", default=None)
 
@@ -113,14 +112,13 @@ class Steps:
         self._caught = CaughtExceptions(self.done, self._journal.send)
         self._should_hand_back = should_hand_back
         self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
-        self._snoozes: list[Snooze] = []  # the snoozes that steps have raised
-        self._handler_task: asyncio.Task[object] | None = None  # set while a coroutine handler runs
+        self._snoozes: list[Snooze] = []
+        self._handler_task: asyncio.Task[object] | None = None
         self._handler_thread: int | None = None
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
         self._lock = threading.Lock()
 
     def enter_handler(self) -> None:
-        """Note that the handler runs in this thread. Any other thread is one of its branches."""
         self._handler_thread = threading.get_ident()
 
     async def await_handler(self, handler: Awaitable[T]) -> T:
@@ -138,12 +136,10 @@ class Steps:
             self._handler_task = None
 
     def _pause(self, seconds: float) -> Any:
-        """Sleep without ending the attempt. In a coroutine, return an awaitable that does so."""
         return asyncio.sleep(seconds) if self.in_coroutine else time.sleep(seconds)
 
     @property
     def current(self) -> str | None:
-        """The name of the step whose function is the caller, if any."""
         steps, name = _current_step.get() or (None, None)
         return name if steps is self else None
 
@@ -218,7 +214,6 @@ class Steps:
             return refusal
         # A snooze comes first: the wait of another branch might wake its step too early, or never.
         snooze = prevailing_snooze([*self._snoozes, suspended])
-        # Next is a step's backoff, and then the error for branches that wait for more signals than Orbit can watch.
         return snooze or self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
@@ -253,13 +248,9 @@ class Steps:
         retry: StepRetry | None = None,
         check: CancelCheck = NO_CANCEL,
     ) -> Work:
-        """Return the step's result: the recorded one, or else that of running its function. See `Context.step`.
+        """Return the step's recorded result, raise its recorded exception, or run its function. See `Context.step`.
 
-        If an earlier attempt caught an exception of this call, that is raised again and the function does not run.
-
-        `store` converts the function's return value for the record. Two options are only for a once step: `refused`
-        lists the exceptions by which its function says that it has had no effect, and `reconcile` is the JSON that
-        declares its reconcile function.
+        `store` converts the return value for the record. `reconcile` is the JSON that declares a reconcile function.
         """
         call = _StepCall(Call(function, args, kwargs), check)
         if retry is not None and retry.is_default and self._is_inside_once_step():
@@ -318,7 +309,7 @@ class Steps:
         if retry is not None and self.open_step_error is None:  # While a once step is open, nothing is retried.
             yield from self.tries.failed(name, error, retry)
         self._caught.step_ended(name, error, outer_step=outer_step)
-        self._used_names.remove(name)  # A loop may try it again.
+        self._used_names.remove(name)
 
     def _run_repeatable_step(self, name: str, call: _StepCall, store: Store) -> Work:
         """Call the function and record its result. If the attempt is lost in between, the next one calls it again."""
@@ -367,7 +358,6 @@ class Steps:
         return _inside_once.get() is self
 
     def is_in_branch(self) -> bool:
-        """Whether the caller runs in a thread or an asyncio task that the handler has started."""
         if self.in_coroutine:
             return current_task() is not self._handler_task
         return threading.get_ident() != self._handler_thread
@@ -464,14 +454,12 @@ class Steps:
             raise Unknown(failure.message, step=name) from error
 
     def sleep(self, name: str, seconds: float, check: CancelCheck = NO_CANCEL) -> Work:
-        """Wait for `seconds`, and suspend the task unless that is very short. See `Context.sleep`."""
         self._use_outside_once_step(name)
         self._refuse_in_transaction(name)
         yield from self.move_on(is_sleep=True)
         yield from self._waits.sleep(name, seconds, self._pause, partial(self.admit, check))
 
     def wait_for(self, signals: Sequence[str], seconds: float | None, check: CancelCheck = NO_CANCEL) -> Work:
-        """Return the first signal's name and payload, or None after the timeout. See `Context.wait_for_any`."""
         self.raise_if_handed_back()
         step = self.current
         scope = None if step is None else f"call {self._calls[step]} of {step}"
@@ -526,7 +514,6 @@ class Steps:
         return self.current is not None or (bool(self._running) and current_task() is None)
 
     def gather(self, gather: Gather, check: CancelCheck = NO_CANCEL) -> Work:
-        """Return the outcomes of the children, in order. See `Context.gather`."""
         self._use_outside_once_step(gather.name)
         self.use(step_codec.outcomes_name(gather.name))  # No step may take the name of this gather's second record.
         self._refuse_in_transaction(gather.name)
@@ -538,12 +525,10 @@ class Steps:
         return self._waits.suspended(until=until)
 
     def record(self, name: str, result: Any) -> Work:
-        """Record a result, and return it as later attempts will see it. See `Journal.record`."""
         return self._journal.record(name, result)
 
 
 def _is_suspension(error: BaseException | None) -> TypeGuard[BaseException]:
-    """Whether the exception, or every member of the group, only says that the task waits."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_suspension, error.exceptions))
     return isinstance(error, Suspended)

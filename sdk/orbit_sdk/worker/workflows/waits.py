@@ -24,8 +24,6 @@ NO_DEFAULT: Any = object()  # The caller of `ctx.wait_for` gave no `default`, so
 
 
 class Waits:
-    """The waits of one attempt."""
-
     def __init__(self, task: CallingTask, journal: Journal, now: Callable[[], datetime]) -> None:
         self.pending: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
         # The server woke the task no earlier than this, whatever the local clock says.
@@ -34,7 +32,6 @@ class Waits:
         self._now = now
 
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object], admit: Admit) -> Work:
-        """Suspend the task, or call `pause` if little time is left."""
         # A short sleep needs no record. But if an earlier attempt has recorded a deadline, that deadline applies.
         if name not in self._journal.done and seconds < SHORT_SECONDS:
             if not self._journal.is_resuming:  # Otherwise an earlier attempt may have got past this sleep.

@@ -16,7 +16,6 @@ _ORIGINAL = "_orbit_original"
 
 
 def masked_exc_info(error: BaseException, mask: Mask) -> ExcInfo:
-    """Return the `exc_info` of a masked copy of the exception, linked to masked copies of its causes."""
     error = original_of(error)
     copies: dict[int, BaseException] = {}
 
@@ -39,13 +38,11 @@ def exc_info_of(error: BaseException) -> ExcInfo:
 
 
 def original_of(error: BaseException) -> BaseException:
-    """Return the exception of which this is a masked copy, or the exception itself if it is not a copy."""
     original: BaseException = vars(error)[_ORIGINAL]() if _ORIGINAL in vars(error) else error
     return original
 
 
 def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> BaseException:
-    """Return a masked copy of one exception. If it is a group, `members` are the copies of its exceptions."""
     names = (type(error).__module__, type(error).__qualname__)
     if isinstance(error, BaseExceptionGroup):
         copy = _class_named(*names, is_group=True)(mask(error.message), members)
@@ -60,10 +57,7 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
 
 @lru_cache(maxsize=256)
 def _class_named(module: str, name: str, *, is_group: bool) -> type[BaseException]:
-    """Return a plain exception class with the name of a real one.
-
-    The real class may need other arguments, and may build its message from its attributes.
-    """
+    """Return a plain class with the name of a real one, whose constructor or message may need other data."""
     base = ExceptionGroup if is_group else Exception
     # The mark keeps `exception_records.rebuilt` from taking this class for the real one, which has the same name.
     attributes = {"__module__": module, "__qualname__": name, "_orbit_stand_in": True}

@@ -100,7 +100,6 @@ def _masked_values(event: dict[Any, Any], mask: Mask) -> dict[Any, Any]:
 
 
 def _error_in(exc_info: object) -> BaseException | None:
-    """Return the exception that an `exc_info` stands for. That is an exception, a tuple with one, or a flag."""
     match exc_info:
         case (BaseException() as error) | (_, BaseException() as error, _):
             return error

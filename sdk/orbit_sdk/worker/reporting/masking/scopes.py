@@ -57,18 +57,15 @@ def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManage
 
 
 def masks_logging() -> bool:
-    """Whether the caller is inside a block whose mask applies to log records."""
     return mask_for() is not None
 
 
 def masked(text: str) -> str:
-    """Return the text with the running task's sensitive arguments hidden."""
     mask = attempt_scope.current().mask
     return text if mask is None else mask(text)
 
 
 def masked_json(value: object) -> object:
-    """Return a JSON value with the running task's sensitive arguments hidden."""
     mask = attempt_scope.current().mask
     return mask.in_data(value) if isinstance(mask, Mask) else value
 

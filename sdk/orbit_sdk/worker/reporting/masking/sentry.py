@@ -17,7 +17,6 @@ Item = dict[str, Any]  # an event, a breadcrumb, a span, a log line or a metric
 _EVENT_HOOKS = ("before_send", "before_breadcrumb")
 _OTHER_HOOKS = ("before_send_transaction", "before_send_span", "before_send_log", "before_send_metric")
 _OWN_TABLES = ("orbit_outbox_", "orbit_celery_")  # the prefixes of Orbit's tables in the project's database
-# The attribute that marks an exception as already sent.
 _SENT = "_orbit_sent_to_sentry"
 # The members of an item in which the program chooses the keys too. Both their keys and their values are masked.
 _DATA = {"attributes", "data", "extra", "params", "request", "tags", "user"}
@@ -69,7 +68,6 @@ class _Hook:
     is_for_errors: bool  # It replaces `before_send`, the hook for error events.
 
     def __call__(self, original_item: Item, hint: Item) -> Item | None:
-        """Return the masked item, or None to make Sentry drop it. The `hint` has the item's exception, if any."""
         error = hint["exc_info"][1] if hint and hint.get("exc_info") else None
         # A masked log record carries only a copy of its exception (`exceptions.py`). The program's hook and Sentry's
         # options expect the real exception, so it is put back.
@@ -81,7 +79,7 @@ class _Hook:
         item = original_item if self.own is None else self.own(original_item, hint)
         if item is None:
             return None
-        mask = mask_for(error)  # None unless a sensitive task is running, or has raised this exception.
+        mask = mask_for(error)
         _drop_variables(item, only_orbits=mask is None)
         if mask is None:
             return item

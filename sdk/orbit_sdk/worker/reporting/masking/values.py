@@ -25,7 +25,7 @@ _CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")
 _FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
 # The members that the payload of a Django task or an App task can have. Only `args` and `kwargs` are secret.
 _CALL_MEMBERS = {"id", "args", "kwargs", "priority", "typed"}
-_ATTACHED = "_orbit_mask"  # the attribute of an exception that has its mask
+_ATTACHED = "_orbit_mask"
 
 
 class Mask:
@@ -40,7 +40,7 @@ class Mask:
 
     def add(self, values: set[str]) -> None:
         self._values = self._values | values
-        vars(self).pop("_forms", None)  # The cached property is computed again.
+        vars(self).pop("_forms", None)
 
     def __call__(self, text: str) -> str:
         """Return the masked text. A short value is masked only as a whole word: 123 is not masked in 41235."""
@@ -52,7 +52,6 @@ class Mask:
         return _CUT_TOKEN.sub(self._masked_part, text) if "..." in text else text
 
     def _masked_part(self, token: re.Match[str]) -> str:
-        """Mask a token that was cut short, if it is part of an argument."""
         return MASK if any(token[0] in form for form in self._forms) else token[0]
 
     def in_data(self, value: object, within: tuple[int, ...] = ()) -> object:
@@ -110,7 +109,6 @@ def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
     if id(value) in within or isinstance(value, bool | None):
         return
     if isinstance(value, dict):
-        # A key is masked only if it does not look like the name of a field.
         yield from (key for key in map(text_of, dict.keys(value)) if not _FIELD_NAME.fullmatch(key))
         yield from values_in(list(value.values()), (*within, id(value)))
     elif isinstance(value, list | tuple | set | frozenset):
@@ -135,7 +133,6 @@ def mask_for(error: BaseException | None = None) -> Mask | None:
 
 
 def with_causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception and, once each, all its causes, contexts and group members."""
     unvisited = [error]
     seen = set()
     while unvisited:

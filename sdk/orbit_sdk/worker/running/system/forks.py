@@ -20,7 +20,7 @@ class _HasDescriptor(Protocol):
     def fileno(self) -> int: ...
 
 
-_private_channels: set[_HasDescriptor] = set()  # the sockets and pipes that forked processes must not keep open
+_private_channels: set[_HasDescriptor] = set()
 _guards: list[bool] = []  # one for each open `guarded_forks`: whether it covers the main thread
 # The state of this thread's current fork. `mask` is the signal mask to restore, or None if the fork is not guarded.
 # `connections` has the database connections that the new process must leave to its parent.
@@ -62,7 +62,6 @@ def detach_on_fork(channel: _HasDescriptor) -> None:
 
 
 def _descriptor(channel: _HasDescriptor) -> int:
-    """Return the channel's descriptor, or a negative number once it is closed."""
     try:
         return channel.fileno()
     except (OSError, ValueError):
@@ -101,7 +100,6 @@ def _after_fork_in_child() -> None:
         # Ctrl-C reaches the whole process group. It drains the worker, so running tasks must be able to finish.
         signal.signal(signal.SIGINT, lambda number, frame: None)
         detach_private_descriptors()
-        # The parent's connections are neither used nor closed, and this process opens its own.
         django_connections.disown(_forking.connections)
     finally:
         _restore_mask()
@@ -110,8 +108,7 @@ def _after_fork_in_child() -> None:
 def detach_private_descriptors() -> None:
     """Point the descriptors given to `detach_on_fork` to the null device.
 
-    They are not closed, because their Python objects still exist. If a new file got the same number, such an object
-    could later write to that file or close it.
+    If they were closed, their Python objects could later write to a new file with the same number, or close it.
     """
     null = os.open(os.devnull, os.O_RDWR)
     for channel in list(_private_channels):

@@ -27,7 +27,6 @@ class LateState:
     def of_this_process(cls) -> Self:
         import resource  # not at the top: Windows lacks it
 
-        # Orbit's private variables begin with `_ORBIT_`.
         environ = {name: value for name, value in os.environ.copy().items() if name.lstrip("_").startswith("ORBIT_")}
         return cls(environ, resource.getrlimit(resource.RLIMIT_RSS))
 
@@ -99,7 +98,6 @@ def _send_errors_and_spans() -> None:
 
 
 def _flush_provider(module_name: str, getter: str) -> None:
-    """Flush an OpenTelemetry provider, if the program has imported its module."""
     with errors_printed(f"sending what {module_name} has buffered"):
         module = sys.modules.get(module_name)
         if not module:

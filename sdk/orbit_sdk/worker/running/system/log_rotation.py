@@ -40,7 +40,6 @@ class _Reopener:
         return True
 
     def _follow(self) -> None:
-        """If another process has rotated the file, open the new one and compute its deadline."""
         handler = self._handler
         current = os.stat(handler.baseFilename)
         if handler.stream is not None:
@@ -52,7 +51,6 @@ class _Reopener:
             handler.rolloverAt = self._deadline_after(handler, int(current.st_mtime))
 
     def _deadline_after(self, handler: TimedRotatingFileHandler, written_at: int) -> int:
-        """Return the time of the first rotation after `written_at`."""
         if handler.when.startswith(("MIDNIGHT", "W")):
             deadline = handler.computeRollover(written_at)
             # The result must be later than the write, even if the write fell on the very second of a rotation.

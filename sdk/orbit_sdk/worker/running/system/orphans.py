@@ -18,8 +18,8 @@ from orbit_sdk.worker.running.system.forks import detach_on_fork, stop_signals_b
 
 _REAPER = Path(__file__).with_name("reaper.py")
 _MARK_MIN = 2**60  # far above any real memory limit
-_RESTART_SECONDS = 1.0  # between two restarts
-_reapers: list["_Reaper"] = []  # this process's reaper, if it has one
+_RESTART_SECONDS = 1.0
+_reapers: list["_Reaper"] = []
 
 
 def guard_against_orphans() -> ExitStack:
@@ -37,12 +37,10 @@ def guard_against_orphans() -> ExitStack:
 
 
 def reaper_arguments() -> tuple[int, int, int] | None:
-    """Return the arguments of `reaper.kill_orphans` for this process, or None if it has no guard."""
     return _reapers[0].arguments if _reapers else None
 
 
 def _start_reaper(guard: ExitStack) -> None:
-    """Mark this process and start its reaper. Closing `guard` undoes both."""
     import resource  # not at the top: Windows lacks it
 
     if _reapers:  # A process has only one mark.
@@ -61,8 +59,6 @@ def _start_reaper(guard: ExitStack) -> None:
 
 
 class _Reaper:
-    """Keeps a reaper process running until `stop` is called."""
-
     def __init__(self, arguments: tuple[int, int, int]) -> None:
         self.arguments = arguments
         self._command = [sys.executable, "-I", "-S", str(_REAPER), *map(str, arguments)]

@@ -63,7 +63,7 @@ class Template:
             socket.send_fds(self._requests, [b"f"], [pipe.fileno(), other_end.fileno()])
         if not channel.poll(FORK_SECONDS_MAX):
             raise TimeoutError(f"the template process did not answer within {FORK_SECONDS_MAX:g} s")
-        answer = channel.recv()  # the child's ID, or the error of the fork
+        answer = channel.recv()
         if isinstance(answer, OSError):
             raise answer
         channel.send((inheritance.LateState.of_this_process(), target))
@@ -75,7 +75,6 @@ class Template:
         return not wait([self._requests], 0)
 
     def close(self) -> None:
-        """End the template and the children that remain."""
         with self._requests:
             self._requests.shutdown(socket.SHUT_WR)
             if not wait([self._requests], EXIT_SECONDS):
@@ -112,7 +111,6 @@ class _Forker:
     """Runs in the template process: forks a child for each request, and reports each child's exit."""
 
     def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
-        # The worker's sockets, input, subprocesses and buffered log records remain the worker's alone.
         detach_private_descriptors()
         inheritance.disown_resources()
         self._exit_handlers = inheritance.ExitHandlers(_exit, keeps_inherited=keeps_exit_handlers)
@@ -136,14 +134,13 @@ class _Forker:
             os.kill(self._worker_pid, number)
 
     def run(self) -> None:
-        """Serve requests until the worker closes its socket or dies. Then kill the remaining children."""
         while True:
             ready = wait([self._requests, self._signaled])
             if self._signaled in ready:
                 os.read(self._signaled, 4096)
                 self._report_exits()
             if self._requests in ready:
-                request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)  # one byte and two descriptors
+                request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)
                 if not request:
                     break
                 ends = [Connection(descriptor) for descriptor in descriptors]

@@ -65,7 +65,6 @@ class OwnChildren:
 
 @cache
 def own_children() -> OwnChildren:
-    """Return the process's only `OwnChildren`. The first call starts the recording."""
     return OwnChildren()
 
 

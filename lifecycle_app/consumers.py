@@ -21,8 +21,6 @@ _REASON_BYTES_MAX = 123  # WebSocket's limit for the reason in a close frame
 
 
 class WebSocketTransport:
-    """Lets a `NodeConnection` send to and close an ASGI WebSocket."""
-
     def __init__(self, scope: dict[str, Any], send: Any) -> None:
         client = scope.get("client")
         self.peer = f"{client[0]}:{client[1]}" if client else "?"
@@ -48,7 +46,6 @@ class _Refused(Exception):
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
-    """Authenticates one storage node, and passes its messages to a `NodeConnection`."""
     await receive()  # websocket.connect
     transport = WebSocketTransport(scope, send)
     try:
@@ -78,7 +75,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
         else:
             await connection.feed(message["bytes"])
     transport.is_closed = True
-    await connection.feed(None)  # None reports the disconnect.
+    await connection.feed(None)
     with contextlib.suppress(asyncio.CancelledError):
         await serving
 

@@ -128,14 +128,13 @@ class LifecycleMaintenance:
                 crash_points.point("lifecycle.recovery.done")
                 recovery.record_run(self._owner, None)
                 self._order.recovery_ended(None)
-                wakeups.DELIVER.set()  # Commands to storage nodes may now be sent.
+                wakeups.DELIVER.set()
             if not self._is_used:
                 self._recovery.ask_to_stop()
         except DATABASE_ERRORS as error:  # startup continues after any database error, but nothing is dispatched
             self._recovery_failed(error)
 
     def _recovery_failed(self, error: Exception) -> None:
-        """Logs a failed sweep. If it was the startup recovery, also reports it to `/readyz` and the admin site."""
         if self._order.is_recovered:
             telemetry.loop_failed("recovery", error)
             return

@@ -38,7 +38,7 @@ class LifecyclePart:
     ) -> None:
         self.owner = owner
         self.order = StartOrder()
-        self.address: tuple[str, int] | None = None  # where TCP listens, once it does
+        self.address: tuple[str, int] | None = None
         self._node_address = node_address
         self._shares_address = shares_address
         self._maintenance = LifecycleMaintenance(owner, self.order, roles=roles, load=load, count_workers=count_workers)

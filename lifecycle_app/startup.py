@@ -14,12 +14,10 @@ class Step(IntEnum):
     NEW = 0
     BOUND = 1  # The process is set up, and recovery may run.
     RECOVERY_TRIED = 2  # Recovery has run once, and may have failed.
-    CONNECTING = 3  # Storage nodes may connect.
+    CONNECTING = 3
 
 
 class StartOrder:
-    """Tracks the progress of startup. Every step is recorded here, so that none can run early."""
-
     def __init__(self) -> None:
         self._step = Step.NEW
         self._recovery_error: str | None = None

@@ -36,8 +36,6 @@ HAS_TASK = frozenset(set(S) - {S.DELETED})  # have a row
 
 
 class StorageProtocol(models.TextChoices):
-    """What was negotiated on a storage node's last connection."""
-
     NEGOTIATING = "NEGOTIATING", _("Negotiating")  # authenticated; its hello may still come
     V2 = "V2", _("Version 2")
     LEGACY = "LEGACY", _("Legacy")  # It has only the frame types 1 to 3, so reports are not acknowledged.
@@ -53,16 +51,12 @@ COMMANDS: dict[str, CommandAction] = {S.SUBMITTED: CommandAction.DOWNLOAD, S.DEL
 
 
 class AckResult(models.TextChoices):
-    """What the server answers to a storage node's report."""
-
     APPLIED = "APPLIED", _("Applied")  # something changed
     IGNORED = "IGNORED", _("Ignored")
     DUPLICATE = "DUPLICATE", _("Duplicate")
 
 
 class Decision(models.TextChoices):
-    """The ways in which an operator can reconcile an intent."""
-
     SUBMITTED = "SUBMITTED", _("Mark as submitted")
     NOT_SUBMITTED = "NOT_SUBMITTED", _("Mark as not submitted")
     LOOKUP = "LOOKUP", _("Check upstream")

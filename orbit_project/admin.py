@@ -69,8 +69,6 @@ class GlobalAdmin(admin.ModelAdmin):
 
 @admin.register(User)
 class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
-    """Django's pages for users, with the theme's form controls."""
-
     permissions_field = "user_permissions"
     form = UserChangeForm
     add_form = UserCreationForm
@@ -79,6 +77,4 @@ class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
 
 @admin.register(Group)
 class GlobalGroupAdmin(GlobalAdmin, GroupAdmin, ModelAdmin):
-    """Django's pages for groups, with the theme's form controls."""
-
     permissions_field = "permissions"

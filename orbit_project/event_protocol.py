@@ -40,7 +40,7 @@ class CloseCode(IntEnum):
     NODE_RESTARTS = 1012
     TRY_LATER = 1013
     INVALID = 4400
-    CREDENTIAL = 4401  # The token is missing, invalid or revoked.
+    CREDENTIAL = 4401
     FORBIDDEN = 4403
     SILENT = 4408  # The subscriber does not answer pings.
 
@@ -88,7 +88,6 @@ _QUERY: Final = request_object(
 
 
 def events_asyncapi() -> Schema:
-    """Returns the AsyncAPI document, seen from the server."""
     messages = {
         kind.value: {"summary": summary, "payload": response_object(type={"const": kind.value}, data=data)}
         for kind, (summary, data) in _MESSAGES.items()

@@ -15,8 +15,6 @@ GC_THRESHOLD = 10_000  # With the default, migrations spend much of their time i
 
 
 class CommandLine(ManagementUtility):
-    """Django's command runner, with less garbage collection, and database errors as one line without a traceback."""
-
     def execute(self) -> None:
         gc.disable()
         super().execute()

@@ -78,7 +78,6 @@ add_tile(
 
 
 def _sessions_of(worker_name: str, namespace_ids: list[str]) -> list[str]:
-    """Returns the ids of a worker's sessions, so that other lists can be filtered by the worker's name."""
     sessions = WorkerSession.objects.filter(namespace_id__in=namespace_ids, worker_name=worker_name)
     return list(sessions.values_list("session_id", flat=True))
 
@@ -103,8 +102,6 @@ def _contains(column: str, text: str) -> Q:
 
 
 class VersionFilter(DropdownFilter):
-    """Offers the versions of the connected workers, each with its number of workers."""
-
     part: str  # a field of `Versions`
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
@@ -164,8 +161,6 @@ class HandlerVersionFilter(filters.NameFilter):
 
 
 class SilentSessionFilter(filters.UnresponsiveFilter):
-    """Finds the sessions that are marked as connected (`condition`) but whose `heartbeat` column is old."""
-
     title = _("unresponsive")
     heartbeat = "seen_at"
     condition = Q(connection_id__isnull=False)
@@ -207,10 +202,6 @@ DRAIN = AdminAction(
 
 
 def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
-    """Returns the worker's handlers and versions, sorted by name.
-
-    The built-in handler for workflows comes last, and Celery's built-in tasks are left out.
-    """
     pairs = [(name, version) for name, version in json.loads(session.handlers) if not _is_celerys_own(name, version)]
     return sorted(pairs, key=lambda pair: (pair[0] == FLOW_HANDLER, pair))
 
@@ -262,7 +253,6 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return filters.annotate_now(super().get_queryset(request))
 
     def complete(self, rows: list[Any]) -> None:
-        """Adds the queue names, running tasks and lost leases to a page of sessions, with one query for each."""
         losses_by_session = lost_leases([session.pk for session in rows])
         queue_ids_by_session = {session.pk: json.loads(session.queue_ids) for session in rows}
         queue_ids = {queue_id for of_session in queue_ids_by_session.values() for queue_id in of_session}

@@ -50,13 +50,10 @@ def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
 
 
 def sessions_at(now_us: int) -> QuerySet[WorkerSession]:
-    """Returns the sessions that are connected and have a recent heartbeat."""
     return WorkerSession.objects.filter(disconnected_at=None, seen_at__gt=now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
 
 
 class ListedWorker(NamedTuple):
-    """A session, with the queues and running tasks that a credential may see."""
-
     session: WorkerSession
     queues: list[str]  # their names
     running: int
@@ -98,8 +95,6 @@ def running_per_session(queue_ids: Collection[str]) -> dict[str | None, int]:
 
 
 class _Silent(NamedTuple):
-    """The sessions of one application that have no recent heartbeat."""
-
     application: str
     sessions: int
     since: datetime
@@ -146,7 +141,6 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
 
 
 def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:
-    """Returns the handler ids of the queue's claimable tasks."""
     if queue.unfinished > statistics.LONG_QUEUE:
         # `DISTINCT` would read every task. This takes one seek for each (lane, handler, tier) instead.
         groups = ready_groups(tx, queue.pk)

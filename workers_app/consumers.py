@@ -34,7 +34,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
     def __init__(self, hub: WorkersHub) -> None:
         super().__init__()
         self._hub = hub
-        self._connection: WorkerConnection | None = None  # Stays None if the handshake is refused.
+        self._connection: WorkerConnection | None = None
 
     async def connect(self) -> None:
         try:
@@ -67,7 +67,6 @@ class WorkerConsumer(AsyncWebsocketConsumer):
             await self._connection.lost(by_socket)
 
     async def send(self, text: str) -> None:
-        """Sends a text frame. Waits while the worker is not reading."""
         await self.base_send({"type": "websocket.send", "text": text})
 
     async def wait_for_reader(self) -> None:

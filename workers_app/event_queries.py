@@ -76,7 +76,6 @@ class Window(NamedTuple):
 
 
 def read_all(tx: Tx, after: str, *, with_details: bool) -> Window:
-    """Returns the events after the id `after`, at most the newest `ROWS_MAX`."""
     rows = tx.rows(_newest(_WITH_DETAILS if with_details else _COLUMNS, ROWS_MAX), [after])
     events = [TailEvent(*row) for row in reversed(rows)]
     newest_id = events[-1].event_id if events else ""
@@ -153,5 +152,4 @@ def _by_time(after: str, interest: Interest) -> list[Query]:
 
 
 def _newest(columns: str, count: int) -> str:
-    """Returns a select for the newest `count` events after an id, which is its one parameter."""
     return f"SELECT {columns} FROM orbit_event e WHERE event_id > %s ORDER BY event_id DESC LIMIT {count}"

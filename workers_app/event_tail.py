@@ -51,11 +51,10 @@ class EventTail:
         now = time.monotonic()
         self._own[hint.task_id, state] = now
         self._own.move_to_end((hint.task_id, state))
-        while now - next(iter(self._own.values())) >= OWN_SECONDS:  # Forget the old ones, which come first.
+        while now - next(iter(self._own.values())) >= OWN_SECONDS:
             self._own.popitem(last=False)
 
     def has_read(self, event_id: str) -> bool:
-        """Whether the reads have reached this event. The hub uses it to notice events that were not announced."""
         return self._after is not None and event_id <= self._after
 
     def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
@@ -90,7 +89,6 @@ class EventTail:
         return window
 
     def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
-        """Returns the hints for the events that `read` has returned. An event that was read before is skipped."""
         hints: list[Hint] = []
         for event in events:
             if event.event_id in self._seen:

@@ -12,8 +12,6 @@ PENDING_MAX = 100_000  # beyond this the oldest are dropped; a lost hint delays 
 
 
 class HintRelay:
-    """Listens to `tasks_app.runtime.hints` from `start` to `stop` and calls its subscribers in the loop."""
-
     def __init__(self) -> None:
         # The relay carries the next two attributes only because the hub and the long polls share it.
         # `polled_ids("task")` returns the tasks that long polls wait for, and `polled_ids("events")` the namespaces.
@@ -23,7 +21,7 @@ class HintRelay:
         self._subscribers: list[Callable[[Hint], None]] = []
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
-        self._is_waking = False  # True while a call of `_deliver` is scheduled.
+        self._is_waking = False
 
     def subscribe(self, subscriber: Callable[[Hint], None]) -> None:
         """Adds a subscriber. It is called in the event loop, and must not block."""

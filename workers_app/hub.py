@@ -123,7 +123,6 @@ class WorkersHub:
         ]
 
     def begin_drain(self) -> None:
-        """Stops claiming, and asks every worker to move to another server."""
         self.is_draining = True
         self.dispatcher.shut_down()
         for session in self._sessions():
@@ -131,7 +130,6 @@ class WorkersHub:
 
     @property
     def is_drained(self) -> bool:
-        """Whether no claim or attempt is running, and every message has been answered."""
         if self.dispatcher.claims_running:
             return False
         return all(connection.is_idle for connection in self._connections.values())
@@ -275,7 +273,6 @@ class WorkersHub:
     # -- Timers
 
     async def _keep_ticking(self) -> None:
-        """Calls `_tick` every 100 ms. A notification can bring a tick forward, and a quiet server ticks rarely."""
         while True:
             if self._tail.is_busy and self._connections:
                 await asyncio.sleep(TICK_SECONDS)  # With many events, notifications must not cause extra reads.
@@ -393,7 +390,6 @@ class WorkersHub:
         )
 
     def _catch_up_on_events(self, newest_event_id: str) -> None:
-        """Wakes the tick if notifications cannot be trusted, or if there is an event that it has not read."""
         if self.pace.must_poll:
             # The listener for notifications may have frozen, and then cannot itself end the tick's long wait.
             self._tick_timer.resume()
@@ -427,7 +423,6 @@ def _attempt_count(connection: WorkerConnection) -> int:
 
 
 def _sessions_of(connections: Iterable[WorkerConnection]) -> list[Session]:
-    """Returns the connections' sessions. A connection has none until its `hello` has been accepted."""
     return [connection.session for connection in connections if connection.session is not None]
 
 

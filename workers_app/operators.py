@@ -21,8 +21,6 @@ ATTEMPTS_SCANNED_MAX = 10_000
 
 
 class Right(Enum):
-    """Django permissions, each declared by the model that it applies to."""
-
     DRAIN = "workers_app.drain_workersession"
 
 
@@ -46,7 +44,7 @@ def drain_session(
             raise RevisionConflict("the worker has disconnected or reconnected since the session was read")
         return _request_drain(tx, session, operator.actor, reason)
 
-    return run_idempotent_transaction(run)  # A second request changes nothing.
+    return run_idempotent_transaction(run)
 
 
 def drain_for(principal: Principal, session_id: str, *, actor: Actor, reason: str | None) -> WorkerSession:
@@ -67,7 +65,6 @@ def drain_for(principal: Principal, session_id: str, *, actor: Actor, reason: st
 
 
 def _request_drain(tx: Tx, session: WorkerSession, actor: Actor, reason: str | None) -> bool:
-    """Marks a locked session for a drain. Returns False if it was marked already."""
     if session.drain_requested_at is not None:
         return False
     session.drain_requested_at = to_datetime(tx.now_us)

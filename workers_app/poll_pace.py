@@ -43,7 +43,6 @@ class PollPace:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether nothing has happened lately, and the next event will be announced."""
         return monotonic() >= self._active_until and not self.must_poll
 
     @property
@@ -57,12 +56,10 @@ class PollPace:
         self._is_read_due = True
 
     def take_read(self) -> bool:
-        """Returns whether to read new events now, and clears the request for a read."""
         is_due, self._is_read_due = self._is_read_due, False
         return is_due or self.must_poll
 
     def timer(self) -> "PollTimer":
-        """Returns a new timer, which activity resumes and notifications hurry."""
         self._timers.append(PollTimer())
         return self._timers[-1]
 
@@ -88,13 +85,11 @@ class PollPace:
         self.note_activity()
 
     def note_activity(self) -> None:
-        """Keeps the timers at their normal interval for `ACTIVE_SECONDS`."""
         self._active_until = monotonic() + ACTIVE_SECONDS
         for timer in self._timers:
             timer.resume()
 
     def note_notification(self) -> None:
-        """Starts the polls at once, because another process has announced events."""
         # If a poll has only just found events that seemed unannounced, this is their notification. End the distrust.
         if monotonic() - self._unannounced_at < LATE_SECONDS:
             self._unannounced_at = -inf
@@ -116,8 +111,6 @@ class PollPace:
 
 
 class PollTimer:
-    """The pause between the runs of one poll."""
-
     def __init__(self) -> None:
         self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
 
@@ -135,7 +128,6 @@ class PollTimer:
         self._hurried.clear()
 
     def resume(self) -> None:
-        """Ends a quiet wait, so that the poll returns to its normal interval."""
         self._resumed.set()
 
     def hurry(self) -> None:

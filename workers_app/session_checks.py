@@ -31,8 +31,6 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class WatchReport:
-    """What a check has found. `now_us` is the database's time."""
-
     now_us: int
     taken_over: frozenset[str]  # connections that no longer own their session
     unauthorised: frozenset[str]  # connections whose credential was revoked, has expired or has lost permissions
@@ -81,7 +79,6 @@ class _WatchedRow(NamedTuple):
 def _read_by_credential(
     tx: Tx, connected: Sequence[Connected]
 ) -> tuple[dict[str, Principal | None], list[_WatchedRow]]:
-    """Returns the principal of each credential, and the rows of all sessions. It takes one statement per credential."""
     sessions_by_credential: defaultdict[str, list[str]] = defaultdict(list)
     for connection in connected:
         sessions_by_credential[connection.credential_id].append(connection.claimant.session_id)
@@ -113,7 +110,6 @@ def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tup
 
 
 def _revive_and_find_taken_over(connected: Sequence[Connected], rows: Sequence[_WatchedRow]) -> frozenset[str]:
-    """Returns the connections whose session has another owner or is gone. Reconnects sessions that have no owner."""
     owners = {row.session_id: row.connection_id for row in rows}
     taken_over = set()
     for connection in connected:
@@ -128,7 +124,6 @@ def _revive_and_find_taken_over(connected: Sequence[Connected], rows: Sequence[_
 
 
 def _revive(connection: Connected) -> None:
-    """Marks the session as connected again, unless another connection has taken it meanwhile."""
     unowned = WorkerSession.objects.filter(pk=connection.claimant.session_id, connection_id=None)
     run_transaction(
         lambda tx: unowned.update(connection_id=connection.connection_id, disconnected_at=None, seen_at=tx.now_us)

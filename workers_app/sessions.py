@@ -42,8 +42,8 @@ class OpenedSession:
 
     session_id: str
     resumed: bool
-    capabilities: dict[int, Capability]  # the name and version of each of its handlers, by handler id
-    owned: tuple[TaskRow, ...]  # the tasks that a resumed session still has reserved or running
+    capabilities: dict[int, Capability]
+    owned: tuple[TaskRow, ...]
     now_us: int
     queue_ids: tuple[str, ...]
 
@@ -100,7 +100,6 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
 
 
 def _queue_ids(principal: Principal, names_or_ids: Sequence[str]) -> tuple[str, ...]:
-    """Returns the ids of the queues, each once. Raises NotFound for an unknown name."""
     found = queues.ids_of(principal, names_or_ids)
     for name, queue_id in found.items():
         if queue_id == ids.NO_ID:
@@ -176,7 +175,6 @@ def close_session(
 
 
 def note_refusal(session_id: str, credential_id: str, closure: Closure) -> None:
-    """Stores why the server has refused to resume a session."""
     session = WorkerSession.objects.filter(pk=session_id, credential_id=credential_id)
     run_transaction(lambda tx: _store_closure(tx, session, closure))
 

@@ -58,7 +58,7 @@ def session_opened(session_id: str, worker_name: str, *, resumed: bool, held: in
 
 
 def attempt_started(session_id: str, attempt_id: str, task_id: str) -> None:
-    if _stdlib_logger.isEnabledFor(logging.DEBUG):  # a hot path
+    if _stdlib_logger.isEnabledFor(logging.DEBUG):
         _log.debug("attempt started", session_id=session_id, attempt_id=attempt_id, task_id=task_id)
 
 
@@ -72,7 +72,6 @@ def worker_cannot_use_api(session_id: str, worker_name: str, reason: str) -> Non
 
 
 def connection_closed(*, session_id: str | None, code: int, reason: str) -> None:
-    """Records a connection that this server closed."""
     CONNECTIONS_CLOSED.labels(code=str(code)).inc()
     _log.info("connection closed", session_id=session_id, code=code, reason=reason)
 
@@ -104,7 +103,6 @@ def register_pool(pool: BoundedPool) -> None:
 
 
 def measure_pools() -> None:
-    """Updates the gauges of the registered thread pools. The server calls it with every tick."""
     for pool in _pools:
         figures = pool.stats()
         POOL_THREADS.labels(figures.name).set(figures.threads)

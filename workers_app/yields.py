@@ -58,7 +58,6 @@ class Yields:
                 self._check(session)
 
     def _check(self, session: Session) -> None:
-        """Starts a check of the session, or arranges another one after the check that is running."""
         if session in self._checking:
             self._check_again.add(session)
         else:

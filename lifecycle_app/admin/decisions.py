@@ -57,7 +57,7 @@ def _action(
             seen_storage_node_id=node_id or "",
         )
         looked_up = reconcile_as_operator(operator, verdict, upstream=configured_upstream())
-        if looked_up is None:  # Only LOOKUP returns a result.
+        if looked_up is None:
             is_deleted = not OperationIntent.objects.filter(pk=intent.pk).exists()
             return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_deleted=is_deleted)
         if looked_up.is_other_generation(intent.operation_id):

@@ -89,7 +89,6 @@ def _value(name: str, value: Any) -> StrOrPromise:
 
 
 def caution(decision: Decision, entries: Sequence[Entry]) -> StrOrPromise | None:
-    """Returns a warning for SUBMITTED or NOT_SUBMITTED, unless the latest lookup at the upstream supports it."""
     lookups = [entry for entry in entries if entry["kind"] == Kind.LOOKUP]
     if decision not in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
         return None

@@ -57,8 +57,6 @@ def _lists_all(request: HttpRequest) -> bool:
 
 
 class WaitingFilter(admin.SimpleListFilter):
-    """By default, the list shows only the intents that may need an operator: UNKNOWN and DELETE_PENDING ones."""
-
     title = _("attention")
     parameter_name = "waiting"
 

@@ -47,7 +47,6 @@ class _OperationChange(Endpoint):
         return self.readable(_document(intent), contents=("name", "requester", "evidence"))
 
     def readable(self, document: dict[str, Any], *, contents: Collection[str]) -> dict[str, Any]:
-        """The document, without the members `contents` unless the credential has `operations:read`."""
         if self.principal.may(Action.OPERATIONS_READ):
             return document
         return {name: value for name, value in document.items() if name not in contents} | {"contents_hidden": True}
@@ -170,7 +169,7 @@ class OperationReconcile(_OperationChange):
         data: dict[str, Any] = {"operation": None}  # The decision NOT_SUBMITTED may have removed the operation.
         with suppress(NotFound):
             data["operation"] = self.shown(operations.get(namespace_id, parsed_gid))
-        if looked_up is not None:  # Only LOOKUP returns a result.
+        if looked_up is not None:
             operation_id_member = {} if looked_up.operation_id is None else {"operation_id": looked_up.operation_id}
             lookup = {"found": looked_up.found, **operation_id_member, **looked_up.evidence}
             data["lookup"] = self.readable(lookup, contents=looked_up.evidence.keys())

@@ -68,7 +68,7 @@ class Generation:
             self._reserve()
             crash_points.point("lifecycle.create.reserved")
             try:
-                with upstream_limiter().slot():  # Raises Unavailable if too many calls are in progress.
+                with upstream_limiter().slot():
                     outcome = self._call(upstream)
             except DATABASE_ERRORS as error:
                 # SUBMITTING may or may not be committed, and the call was not made. Recovery resolves the intent.
@@ -94,7 +94,6 @@ class Generation:
     # -- Transaction 1
 
     def _reserve(self) -> None:
-        """Commits the reservation. Retries after creating the week's usage row, or after losing a race for the gid."""
         while True:
             try:
                 self._commit_state(IntentState.RESERVED, self._insert)
@@ -125,7 +124,6 @@ class Generation:
         )
         context = AuditContext(self.actor, "operation.create", data={"requester": self.requester})
         transitions.reserve(tx, task, deleted_intent, context, operation_id=self.operation_id, owner=self.owner)
-        # The check expects the new reservation to exist already. If it raises WeekRowMissing, `_reserve` retries.
         metering.check_weekly_limit(tx, self.namespace_id, self.requester)
         crash_points.point("lifecycle.create.before_reserved")
         return True
@@ -204,7 +202,6 @@ class Generation:
                 self._record_refused(outcome)
                 raise refusal(outcome)
         except DATABASE_ERRORS:
-            # The upstream responded, but the outcome could not be stored or metered.
             logger.exception("an outcome could not be recorded", extra={"operation_id": self.operation_id})
         return self._record_unknown(outcome)
 
@@ -247,8 +244,6 @@ class Generation:
             raise FailedPrecondition(_RESOLVED_OTHERWISE)
 
     def _record_unknown(self, outcome: SubmitOutcome) -> IntentState:
-        """Marks the intent as UNKNOWN and returns that state, or returns SUBMITTED if it has already got that far."""
-
         def run(tx: Tx) -> IntentState | None:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is None:
@@ -283,16 +278,12 @@ class Generation:
     # -- Shared by the transactions
 
     def _commit_state(self, state: IntentState, run: Callable[[Tx], bool]) -> bool:
-        """Runs the transaction `run`, which puts this generation into `state`, and returns whether it did."""
-
         def retry_unless_committed() -> bool:
             return self._has_state(state) or run_transaction(run)
 
         return run_transaction(run, on_unknown=retry_unless_committed)
 
     def _release(self, *states: IntentState) -> None:
-        """Releases this generation if it is in one of these states."""
-
         def run(tx: Tx) -> None:
             if intent := self._locked(*states):
                 transitions.release(tx, intent, AuditContext(self.actor, "operation.release"))

@@ -27,7 +27,6 @@ _WAITING = LifecycleTask.objects.filter(delivery=Delivery.WAITING)
 
 
 def assign_waiting(namespace_ids: Collection[str]) -> None:
-    """Assigns each unassigned row to the connected node with the fewest unfinished rows."""
     rows = _waiting_in(namespace_ids).filter(storage_node__isnull=True)
     waiting = sorted(rows.order_by("task_id").values_list("namespace_id", "gid")[:DELIVERY_BATCH])
     gids_by_namespace: dict[str, list[int]] = {}
@@ -52,7 +51,7 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
         # The load is read once, after the first lock, so that it includes another process's assignments.
         if load is None:
             load = unfinished_rows(tx, namespace_id)
-        if not load:  # No storage node is connected.
+        if not load:
             return
         node_id = least_loaded(load)
         row = _WAITING.filter(pk=intent.task_id, storage_node__isnull=True)

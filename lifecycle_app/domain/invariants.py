@@ -20,7 +20,6 @@ def broken_rules() -> dict[str, list[str]]:
 
 
 def rules() -> dict[str, QuerySet[Any, Any]]:
-    """Returns each rule with the query that finds its violations."""
     intents = OperationIntent.objects.values_list("gid")
     same_gid, same_week = _same("namespace_id", "gid"), _same("namespace_id", "requester", "week")
     own_row = LifecycleTask.objects.filter(pk=OuterRef("task_id"))
@@ -59,5 +58,4 @@ def rules() -> dict[str, QuerySet[Any, Any]]:
 
 
 def _same(*columns: str) -> Q:
-    """Returns the condition that these columns equal those of the outer query's row."""
     return Q(**{column: OuterRef(column) for column in columns})

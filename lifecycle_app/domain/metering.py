@@ -21,7 +21,6 @@ class WeekRowMissing(Exception):
 
 
 def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
-    """Meters the submission that the intent records. Doing it again changes nothing."""
     # The intent is locked, so no other transaction meters this submission. The UNIQUE constraint is a safeguard.
     if UsageEntry.objects.filter(operation_id=intent.operation_id).exists():
         return

@@ -117,7 +117,6 @@ def take_due() -> list[Notification]:
 
 
 def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
-    """Postpones each notification whose gid has an earlier undelivered one, and returns the others."""
     first_ids: dict[tuple[str, int], str] = {}
     undelivered = _in_any_namespace({row.gid for row in due}).filter(next_attempt_at__isnull=False)
     for notification_id, namespace_id, gid in sorted(undelivered.values_list("pk", "namespace_id", "gid")):
@@ -160,7 +159,6 @@ def _send(due: Notification, url: str) -> None:
 
 
 def _record_delivery(tx: Tx, sent: Notification) -> None:
-    """Marks a notification as delivered, and makes its gid's next one due if `_postpone_successors` delayed it."""
     Notification.objects.filter(pk=sent.pk, delivered_at__isnull=True).update(
         delivered_at=tx.now_us, next_attempt_at=None
     )
@@ -170,5 +168,4 @@ def _record_delivery(tx: Tx, sent: Notification) -> None:
 
 
 def backoff_ms(attempts: int) -> int:
-    # The exponent is capped only to keep the number small. 20 doublings are far beyond the maximum.
     return min(limits.NOTIFY_BACKOFF_MS_MAX, limits.NOTIFY_BACKOFF_MS_MIN * 2 ** min(attempts - 1, 20))

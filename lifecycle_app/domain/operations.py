@@ -44,7 +44,7 @@ def page(
     if states:
         intents = intents.filter(state__in=states)
     if behind is not None and behind.startswith(_IMPORTED_PREFIX):
-        intents = intents.none()  # Earlier pages have listed them all.
+        intents = intents.none()
         imported = imported.filter(task_id__lt=behind.removeprefix(_IMPORTED_PREFIX))
     elif behind is not None:
         intents = intents.filter(operation_id__lt=behind)
@@ -106,7 +106,7 @@ def _search_newest_intents(
     size = _FIRST_SEARCH_ROWS
     while downloads[: size + 1].count() > size:
         boundary = intents.values_list("operation_id", flat=True)[size : size + 1].first()
-        if boundary is None:  # There are at most `size` intents, so it is cheap to read them all.
+        if boundary is None:
             return matching
         newest = matching.filter(operation_id__gt=boundary)
         if len(newest.values_list("pk")[:count]) == count:
@@ -118,7 +118,6 @@ def _search_newest_intents(
 def _search_all_downloads(
     intents: QuerySet[OperationIntent], downloads: QuerySet[LifecycleTask], count: int
 ) -> QuerySet[OperationIntent]:
-    """Reads the operation id of each download, and returns the intents with the `count` newest of these ids."""
     intent_of_download = using_index(intents.filter(gid=OuterRef("gid")).order_by(), "intent_gid_unique")
     # The id is NULL for a download whose intent is not among `intents`.
     operation_ids = downloads.values_list(Subquery(intent_of_download.values("operation_id")), flat=True)

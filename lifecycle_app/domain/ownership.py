@@ -24,8 +24,6 @@ _NODE_ID_LENGTH_MAX = 64
 
 @dataclass(frozen=True)
 class Owner:
-    """The identity of a server process: its name, and the ID of this run."""
-
     node_id: str
     incarnation: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 

@@ -34,8 +34,6 @@ from tasks_app.models import AuditEntry
 
 
 class Right(Enum):
-    """The Django permissions that this app requires of operators."""
-
     RECONCILE = "lifecycle_app.reconcile_operationintent"
 
 
@@ -120,7 +118,6 @@ def _action(verdict: Verdict) -> str:
 
 
 def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditContext) -> None:
-    """Restarts the download on the least loaded of the other connected storage nodes."""
     task = transitions.lock_task(intent)
     current_node_id = task.storage_node_id or ""
     seen_node_id = verdict.seen_storage_node_id
@@ -168,7 +165,6 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looku
 
 
 def _locked_as_seen(verdict: Verdict) -> OperationIntent:
-    """Locks and returns the intent. Raises unless it is as the operator saw it, and its state allows the decision."""
     intent = transitions.lock_intent(verdict.namespace_id, verdict.gid)
     if intent is None:
         if LifecycleTask.objects.of(verdict.namespace_id, verdict.gid).exists():

@@ -26,12 +26,11 @@ _PAGE = 200
 
 
 def sweep(owner: Owner) -> Counter[str]:
-    """Recovers every orphan, and counts them as "released" and "unknown"."""
     recovered: Counter[str] = Counter()
     if not _has_open_intents():
         return recovered
     rows = OperationIntent.objects.filter(state__in=_OPEN).order_by("pk")
-    last = ""  # sorts before every id
+    last = ""
     while page := list(rows.filter(pk__gt=last)[:_PAGE]):
         for intent in page:
             if not _is_orphan(intent, owner):
@@ -94,8 +93,6 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
 
 
 def record_run(owner: Owner, error: str | None) -> None:
-    """Stores the result of the startup recovery, for the admin site. `error` is None if it succeeded."""
-
     def run(tx: Tx) -> None:
         columns = {"incarnation": owner.incarnation, "error": error and error[:1000], "created_at": tx.now_us}
         RecoveryRun.objects.update_or_create(orbit_node_id=owner.node_id, defaults=columns)

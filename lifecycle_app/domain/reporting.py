@@ -58,7 +58,6 @@ def _apply_once(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
 
 
 def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
-    """Returns IGNORED if all entries were ignored."""
     gids = sorted({entry.gid for entry in report.tasks})
     intents, tasks = _lock_downloads(node.namespace_id, gids)
     ids_in_use = _taken_operation_ids(report, intents)
@@ -73,7 +72,7 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
                 transitions.add_evidence(tx, intent, evidence.Kind.REPORT, _facts(node, entry, report.revision))
             continue
         result = AckResult.APPLIED
-        if intent is None:  # The download was imported without an intent, so it gets one now.
+        if intent is None:
             intent = intents[entry.gid] = transitions.adopt(tx, tasks[entry.gid], operation_id=entry.operation_id)
             ids_in_use.add(intent.operation_id)
         if isinstance(decision, Move):

@@ -17,21 +17,19 @@ from tasks_app.ids import is_id
 class IgnoredBecause(Enum):
     """Why an entry changed nothing. It is still acknowledged, so that the node stops resending it."""
 
-    UNKNOWN_GID = auto()  # The gid has no row.
-    TOMBSTONE = auto()  # The download was deleted.
+    UNKNOWN_GID = auto()
+    TOMBSTONE = auto()
     DELETE_PENDING = auto()  # A deletion is pending, and the entry does not answer it.
-    OTHER_STORAGE_NODE = auto()  # The row is assigned to another node.
-    OTHER_GENERATION = auto()  # The entry's operation id is not the current one.
+    OTHER_STORAGE_NODE = auto()
+    OTHER_GENERATION = auto()
     NO_OPERATION_ID = auto()  # The entry has none, and the intent is not marked as legacy.
-    NOT_CERTAIN = auto()  # The submission is not confirmed yet.
-    OLD_REVISION = auto()  # A report that is at least as new was applied.
+    NOT_CERTAIN = auto()
+    OLD_REVISION = auto()
     NOT_DELETING = auto()  # The entry confirms a deletion that nobody requested.
     NOTHING_SAID = auto()  # The entry has neither a status nor a progress.
 
 
 class DeleteAnswer(Enum):
-    """A node's answer to a delete command."""
-
     CONFIRMED = auto()
     FAILED = auto()  # The row and the intent stay, and a retry uses the same operation id.
 

@@ -41,7 +41,7 @@ def read_feed(
     changes = _in_order(namespace_id).filter(position__gt=after, position__lte=end, created_at__gte=to_datetime(since))
     entries: list[Event | Notification] = [*events, *changes[:limit]]
     entries.sort(key=attrgetter("position"))
-    if len(entries) >= limit:  # The page is full, so the reader continues after its last entry.
+    if len(entries) >= limit:
         end = entries[limit - 1].position or end  # Every entry here has a position; `or` only narrows the type.
     return entries[:limit], end
 
@@ -77,8 +77,7 @@ def has_changes_after(namespace_id: str, position: int) -> bool:
 
 
 def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
-    """Gives positions to the oldest `limit` notifications from `since` on that have none."""
-    head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)  # the namespace's counter
+    head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
     oldest = list(_unsequenced(namespace_id, since).only("pk", "gid")[:limit])
     if since and oldest:  # Only a reader that skips history can have left out earlier notifications.
         oldest = _skipped_before(oldest, namespace_id) + oldest

@@ -132,14 +132,12 @@ def clear_stale_connections(owner: Owner, connections: Collection[Connected]) ->
 
 
 def replaced(connections: Collection[Connected]) -> set[Connected]:
-    """Returns the connections that a newer one of the same storage node has replaced."""
     nodes = StorageNode.objects.filter(pk__in=[connected.storage_node_id for connected in connections])
     current = set(nodes.values_list("connection_id", flat=True))
     return {connected for connected in connections if connected.connection_id not in current}
 
 
 def without_credential(connections: Collection[Connected]) -> set[Connected]:
-    """Returns the connections whose credential was revoked, has expired, or no longer has `nodes:connect`."""
     rows = Credential.objects.filter(
         pk__in={connected.credential_id for connected in connections}, revoked_at__isnull=True
     )

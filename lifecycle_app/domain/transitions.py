@@ -54,7 +54,6 @@ def lock_intent(namespace_id: str, gid: int) -> OperationIntent | None:
 def lock_generation(
     namespace_id: str, gid: int, operation_id: str, states: Collection[IntentState]
 ) -> OperationIntent | None:
-    """Locks and returns the intent if it is still that generation and in one of these states."""
     intent = lock_intent(namespace_id, gid)
     return intent if intent and intent.operation_id == operation_id and intent.state in states else None
 
@@ -113,7 +112,6 @@ def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> Op
 
 
 def mark_submitted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
-    """Moves a SUBMITTING or UNKNOWN intent to SUBMITTED, queues its row for a storage node, and records the usage."""
     task = lock_task(intent)
     move(tx, intent, IntentState.SUBMITTED, context, submitted_at=to_datetime(tx.now_us), tombstone=None)
     set_status(tx, intent, task, DisplayStatus.SUBMITTED, delivery=Delivery.WAITING)
@@ -154,7 +152,6 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
 
 
 def mark_deleted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
-    """Completes a deletion: removes the favourites and the row, and keeps the tombstone."""
     Favorite.objects.of(intent.namespace_id, intent.gid).delete()
     _remove_task(intent)
     move(tx, intent, IntentState.DELETED, context, task_id=None)
@@ -174,7 +171,6 @@ def add_evidence(tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: ev
 
 
 def update(tx: Tx, intent: OperationIntent, **columns: Any) -> None:
-    """Changes columns of an intent, in the database and in the object."""
     _save(tx, intent, _as_read(intent), columns)
 
 
@@ -274,7 +270,6 @@ def _as_read(intent: OperationIntent) -> QuerySet[OperationIntent]:
 
 
 def _save(tx: Tx, row: OperationIntent | LifecycleTask, guarded_query: QuerySet[Any], columns: dict[str, Any]) -> None:
-    """Updates the row through `guarded_query`, and then the object. Raises StaleGuard if it misses."""
     columns["updated_at"] = to_datetime(tx.now_us)
     _require_matched(guarded_query.update(**columns))
     for name, value in columns.items():

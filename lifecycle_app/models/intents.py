@@ -38,8 +38,6 @@ def _state_in(states: frozenset[IntentState]) -> Q:
 
 
 class Delivery(models.TextChoices):
-    """Whether a command must be sent to the download's storage node."""
-
     NONE = "NONE", _("Nothing to deliver")
     WAITING = "WAITING", _("To be delivered")  # Resent on each connection until a report is applied.
     SETTLED = "SETTLED", _("Answered by the node")
@@ -102,8 +100,6 @@ class LifecycleTask(models.Model):
 
 
 class OperationIntent(models.Model):
-    """The lifecycle of a gid. At most one generation is active, and each has its own operation id."""
-
     intent_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
     gid = models.BigIntegerField(db_comment="positive 63-bit integer, unique in the namespace")

@@ -64,8 +64,8 @@ class NodeConnection:
         self._transport = transport
         self._principal = principal
         self.peer = transport.peer
-        self.namespace_id = None if principal is None else principal.namespace_id  # for `NodeGateway.admit`
-        self._application_id: str | None = None  # set once the identity frame is authenticated
+        self.namespace_id = None if principal is None else principal.namespace_id
+        self._application_id: str | None = None
         self._session = NodeSession(
             site_name=gateway.owner.node_id, now=time.monotonic(), whole_messages=whole_messages
         )
@@ -122,7 +122,7 @@ class NodeConnection:
                 waiting = deque(events)
                 while waiting:
                     follow_ups = await self._handle_event(waiting.popleft())
-                    waiting.extendleft(reversed(follow_ups))  # They are handled next, in their order.
+                    waiting.extendleft(reversed(follow_ups))
                     await self._flush()
         except OSError:
             self._close_event = self._close_event or Closed(*_NOT_READING)
@@ -134,7 +134,6 @@ class NodeConnection:
             await self._finish()
 
     async def _next_events(self) -> list[Event] | None:
-        """Returns the events caused by the next bytes or by a timeout, or None if the peer has disconnected."""
         deadline = self._session.deadline
         try:
             async with asyncio.timeout(None if deadline is None else deadline - time.monotonic()):
@@ -148,7 +147,6 @@ class NodeConnection:
         return events
 
     async def _handle_event(self, event: Event) -> list[Event]:
-        """Handles an event, which may produce more events."""
         match event:
             case Identity():
                 return await self._identify(event)
@@ -193,7 +191,7 @@ class NodeConnection:
         if not is_current_connection:
             return self._session.close(*REPLACED)
         telemetry.node_negotiated(connected.name, protocol)
-        wakeups.DELIVER.set()  # The gateway can now send this node's commands.
+        wakeups.DELIVER.set()
         return []
 
     async def _reported(self, connected: Connected, report: TaskReport) -> None:
@@ -217,12 +215,11 @@ class NodeConnection:
             wakeups.DELIVER.set()  # there may be more
 
     async def _end(self, reason: CloseReason, detail: str) -> None:
-        """Closes the session and the transport from outside the connection's own task, and wakes that task."""
         if self._session.close(reason, detail):  # It returns no event if the session was closed already.
             self._close_event = Closed(reason, detail)
         await self._transport.close(reason, detail)
         if self._inbox.empty():
-            self._inbox.put_nowait(None)  # wakes `_next_events`
+            self._inbox.put_nowait(None)
 
     async def _flush(self) -> None:
         async with self._sending:

@@ -51,7 +51,7 @@ class NodeGateway:
         self._open: dict[NodeConnection, None] = {}  # identified or not, oldest first
         self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node
         self._buffered: dict[NodeConnection, int] = {}  # bytes of incomplete frames
-        self._held_bytes = 0  # the sum of `_buffered`
+        self._held_bytes = 0
         # The first connection sets this. Until then, the delivery thread has nothing to send or to clean up.
         self._delivery_needed = threading.Event()
         self._stopping = threading.Event()
@@ -103,7 +103,6 @@ class NodeGateway:
         return None
 
     def _by_namespace(self) -> dict[str, list[NodeConnection]]:
-        """Groups the identified connections that are not closing by namespace, oldest first."""
         groups: dict[str, list[NodeConnection]] = defaultdict(list)
         for connection in self._open:
             if connection.connected is not None and not connection.is_closing:
@@ -123,7 +122,6 @@ class NodeGateway:
             self._open.pop(connection, None)
 
     def register(self, connected: Connected, connection: NodeConnection) -> None:
-        """Records that a connection was authenticated, and closes an older one of the same storage node."""
         with self._lock:
             if older := self._identified.get(connected.storage_node_id):
                 _connected, older_connection = older
@@ -171,7 +169,7 @@ class NodeGateway:
 
     def _deliver_until_stopped(self) -> None:
         self._delivery_needed.wait()
-        checked_at = 0.0  # long ago, so that the first round checks
+        checked_at = 0.0
         while not self._stopping.is_set():
             # Normally the event DELIVER ends the wait early. Each new connection sets it, and each round covers all
             # connections, so many reconnects cause much work. Under overload, only a stop therefore ends the wait.
@@ -196,12 +194,10 @@ class NodeGateway:
         """Sends pending commands to this process's storage nodes. Does nothing until recovery has succeeded."""
         ready = {}
         for connected, connection in self.identified().items():
-            # `protocol` is None until it has been negotiated.
             if connection.protocol and not connection.has_unsent_commands:
                 ready[connected] = connection
         if not ready or not self.order.may_dispatch:
             return
-        # Give unassigned downloads to storage nodes. Then take each node's commands, which marks them as sent.
         delivery.assign_waiting({connected.namespace_id for connected in ready})
         for connected in delivery.with_work(ready):
             protocol = ready[connected].protocol
@@ -212,9 +208,7 @@ class NodeGateway:
                 ready[connected].deliver(commands)
 
     def _close_invalid(self) -> None:
-        """Closes connections that were replaced on another server, or whose credential is no longer valid."""
         connections = self.identified()
-        # This corrects the database where it lists a connection that this process no longer has.
         storage_nodes.clear_stale_connections(self.owner, connections)
         if not connections:
             return

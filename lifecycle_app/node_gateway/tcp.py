@@ -25,8 +25,6 @@ KEEPALIVE_OPTIONS = {
 
 
 class TcpTransport:
-    """Sends to a storage node over TCP, and aborts the connection if the node does not read."""
-
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
         address = writer.get_extra_info("peername")
@@ -49,8 +47,6 @@ class TcpTransport:
 
 
 class TcpNodeServer:
-    """Listens in the running event loop; each connection is a task of its own."""
-
     def __init__(self, gateway: NodeGateway) -> None:
         self._gateway = gateway
         self._server: asyncio.Server | None = None
@@ -79,7 +75,6 @@ class TcpNodeServer:
             task.cancel()
 
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # TCP carries no credential, so there is no principal yet. The node's identity frame has its token.
         connection = NodeConnection(self._gateway, TcpTransport(writer), principal=None, whole_messages=False)
         task = asyncio.current_task()
         if task is None or not self._gateway.admit(connection):

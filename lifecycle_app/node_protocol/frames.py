@@ -59,10 +59,7 @@ def encode_frame(frame_type: FrameType, body: bytes) -> bytes:
 
 
 def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType, int]) -> tuple[FrameType, int]:
-    """Returns the type and the body's length of the frame at the offset `at`. Raises FrameRefused.
-
-    `lengths_max` has the types that the session's state allows, each with the greatest length of its body.
-    """
+    """Returns the type and the body's length of the frame at the offset `at`. Raises FrameRefused."""
     code, length = _HEADER.unpack_from(data, at)
     if code > max(FrameType):
         raise FrameRefused(f"frame type {code} is unknown")
@@ -106,10 +103,7 @@ class FrameDecoder:
 
 
 def check_whole(message: bytes) -> None:
-    """Raises FrameRefused unless a WebSocket message consists of one or more whole frames.
-
-    It reads only the headers, and does not check whether the session's state allows the frame types.
-    """
+    """Raises FrameRefused unless a WebSocket message consists of one or more whole frames."""
     at = 0
     while at < len(message):
         if len(message) - at < FRAME_HEADER_BYTES:

@@ -40,8 +40,6 @@ class Identity:
 
 @dataclass(frozen=True)
 class ReportedTask:
-    """One entry of a report: what a node says about one gid. `operation_id` is None where it named none."""
-
     gid: int
     status: NodeStatus | None = None
     progress: int | None = None  # percent
@@ -73,7 +71,6 @@ def build_greeting(site_name: str) -> bytes:
 
 
 def build_command(command: Command, protocol: StorageProtocol) -> bytes:
-    """Encodes a command. A legacy node gets the old message, which has no operation id."""
     gid, name, action = command.gid, command.name, command.action
     if protocol is StorageProtocol.V2:
         return _frame(FrameType.TASK_COMMAND, operationId=command.operation_id, action=action, gid=gid, name=name)
@@ -140,7 +137,6 @@ class _Members:
         return key in self._members and self._members[key].kind != "null"
 
     def node(self, key: str, kind: str, what: str, *, size_max: int | None = None) -> JsonNode:
-        """Returns the member, which must be of this JSON `kind`. `what` describes it in the error message."""
         node = self._members.get(key)
         if node is None or node.kind != kind or (size_max is not None and node.size > size_max):
             raise _Invalid(f"{key} must be {what}")

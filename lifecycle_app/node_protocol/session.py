@@ -139,25 +139,21 @@ class NodeSession:
 
     @property
     def buffered(self) -> int:
-        """The number of received bytes that have not yet produced an event."""
         return self._decoder.buffered
 
     @property
     def protocol(self) -> StorageProtocol | None:
-        """What was negotiated; None before that, and after the end."""
         return {SessionState.V2: StorageProtocol.V2, SessionState.LEGACY: StorageProtocol.LEGACY}.get(self.state)
 
     def _read(self) -> list[Event]:
         """Decodes the buffered frames into events, one at a time, because each can change which frames are allowed."""
         events: list[Event] = []
         try:
-            # ALLOWED lacks IDENTIFYING and CLOSED, so reading stops in those states.
             while self.state in ALLOWED and (frame := self._decoder.next_frame(ALLOWED[self.state])):
                 event = frame.type if self._ignores(frame.type) else messages.parse(frame)
                 if isinstance(event, Identity):
                     self.state, self.deadline = SessionState.IDENTIFYING, None
                 elif isinstance(event, StorageProtocol):
-                    # A hello was parsed into V2 or LEGACY, and the states have the same names.
                     self.state, self.deadline = SessionState[event.name], None
                 events.append(event)
         except FrameRefused as refused:

@@ -55,7 +55,6 @@ class LookupResult:
     operation_id: str | None = None
 
     def is_other_generation(self, operation_id: str) -> bool:
-        """The upstream knows the gid, but names another generation."""
         return self.found and self.operation_id is not None and self.operation_id != operation_id
 
 
@@ -154,7 +153,6 @@ def excerpt(body: bytes) -> str:
 
 
 def _object_of(answer: CallResult) -> JsonNode | None:
-    """Parses the body as a JSON object. Returns None if it is not one or is incomplete."""
     if answer.fault is not None:
         return None
     try:
@@ -165,7 +163,6 @@ def _object_of(answer: CallResult) -> JsonNode | None:
 
 
 def _document_about(gid: int, step: str, request: str, answer: CallResult) -> JsonNode:
-    """Returns the upstream's document for the gid. Raises UpstreamFailed if the response is not that document."""
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
         raise _failed(step, _why_no_document(answer), evidence_of(request, answer))

@@ -52,5 +52,4 @@ class UpstreamLimiter:
 
 @cache
 def upstream_limiter() -> UpstreamLimiter:
-    """Returns this process's limiter, which allows at most half of the API's threads."""
     return UpstreamLimiter(min(UPSTREAM_CALLS_MAX, max(1, settings.ORBIT.api_pool // 2)))

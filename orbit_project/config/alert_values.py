@@ -8,7 +8,6 @@ from urllib.parse import unquote, urlsplit
 from orbit_project.config.setting_text import InvalidValue
 from orbit_project.config.setting_values import WEB_URL, Kind, list_of
 
-# A bare mail address, `local.part@domain`, without a display name or quotes.
 _ADDRESS: Final = re.compile(r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[\w-]+(\.[\w-]+)*", re.ASCII)
 # A host name or an IPv4 address, or else an IPv6 address without its brackets.
 _HOST: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9a-f]*:[0-9a-f:.]+", re.ASCII)
@@ -35,7 +34,6 @@ def _parse_mail_server(value: str) -> MailServer:
     if bool(user) != bool(password) or not (user + password).isascii():
         raise InvalidValue("A login needs both a user and a password, in ASCII.")
     has_tls = parts.scheme == "smtps"
-    # The standard ports: 465 for TLS, 587 for a login after STARTTLS, and 25 without a login.
     plain_port = 587 if user else 25
     return MailServer(parts.hostname, parts.port or (465 if has_tls else plain_port), has_tls, user, password)
 

@@ -76,7 +76,6 @@ class Variable:
         return self.default_note or ("none" if self.default is None else self.default)
 
     def problem(self, text: str, error: ValueError) -> str:
-        """The error message for a value that cannot be parsed."""
         expected = self.kind.expected + (f" ({self.unit})" if self.unit else "")
         found = f"{len(text)} characters (not shown)" if self.secret else self.kind.found(text)
         problem = _problem(self.name, expected, found)
@@ -89,7 +88,6 @@ class Variable:
 def _setting(
     kind: Kind, default: str | None, meaning: str, *, unit: str = "", secret: bool = False, default_note: str = ""
 ) -> Any:
-    """A field of `Configuration` and the variable that it is read from, which has the field's name."""
     # A field does not know its name yet, so `VARIABLES` completes this call.
     variable = partial(Variable, kind, default, meaning, unit, secret, default_note)
     return dataclasses.field(metadata={"variable": variable})
@@ -360,10 +358,7 @@ BY_NAME: Final = {variable.name: variable for variable in VARIABLES}
 
 @dataclass(frozen=True, slots=True)
 class Relation:
-    """A constraint between settings. `expected` completes the sentence "`name` must be …".
-
-    `holds` checks the constraint. If it is broken, `found` describes the actual values for the error message.
-    """
+    """A constraint between settings. `expected` completes the sentence "`name` must be …"."""
 
     name: str
     expected: str
@@ -471,7 +466,6 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
 
 
 def _with_defaults(given: Mapping[str, Any], overrides: Mapping[str, Any]) -> Configuration:
-    """A missing required value is None."""
     defaults = {variable.attribute: variable.default_value for variable in VARIABLES}
     # These periods apply to succeeded tasks too, so their defaults must not be shorter than ORBIT_RETAIN_SUCCEEDED.
     for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):

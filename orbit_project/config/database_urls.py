@@ -60,7 +60,6 @@ class DatabaseUrl:
 
     @property
     def option(self) -> dict[str, str]:
-        """A new dict of `options`, which the caller may change."""
         return dict(self.options)
 
     @property
@@ -116,7 +115,6 @@ def _parse_sqlite(after_scheme: str) -> DatabaseUrl:
 
 
 def _parse_mysql(value: str) -> DatabaseUrl:
-    """Parses a whole MySQL URL. It may omit the user and host if it names an option file, which can supply them."""
     # The errors of urllib are replaced, because they quote parts of the URL, which may be parts of the password.
     try:
         parts = urlsplit(value)

@@ -14,7 +14,6 @@ import structlog
 
 from tasks_app.observability.database_messages import without_data
 
-# The processors that run on both structlog and standard library records before rendering.
 _SHARED: list[Any] = [
     structlog.contextvars.merge_contextvars,
     structlog.stdlib.add_log_level,
@@ -48,7 +47,6 @@ def _escape_line_breaks(logger: Any, method: str, event: dict[str, Any]) -> dict
     """Escapes unprintable characters, so that a caller's text cannot forge a log line (JSON escapes by itself)."""
     for key, value in event.items():
         if isinstance(value, str) and not value.isprintable() and key != "exception":
-            # `ascii` returns the escape sequence in quotes, which the slice removes.
             event[key] = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in value)
     return event
 
@@ -67,7 +65,6 @@ class DirectLogger:
         if self._stdlib_logger.isEnabledFor(logging.INFO):
             now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
             event_dict = {**fields, "event": event, "level": "info", "logger": self._name, "timestamp": now}
-            # The last renderer turns the dict into the text of the line.
             for render in _renderers:
                 event_dict = render(None, "info", event_dict)
             with contextlib.suppress(OSError):  # as in `logging`, a full disk drops the line but fails no request

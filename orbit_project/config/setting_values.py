@@ -27,14 +27,12 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """How one kind of value is read from text, shown again, and described."""
-
     expected: str  # describes valid text, after the word "expected" in an error message
     parse: Callable[[str], Any]
     show: Callable[[Any], str] = str
     found: Callable[[str], str] = for_message  # formats invalid text for an error message, without any password
     unset: Any = None  # the value of a setting that is not given and has no default
-    clean: Callable[[str], str] = unquoted  # applied before `parse`
+    clean: Callable[[str], str] = unquoted
 
 
 def _kind(
@@ -49,8 +47,6 @@ def _kind(
 
 
 def integer(low: int, high: int) -> Kind:
-    """A decimal integer within a range; no sign, no blanks, no underscores."""
-
     def is_valid(value: str) -> bool:
         return bool(re.fullmatch(r"[0-9]{1,12}", value, re.ASCII)) and low <= int(value) <= high
 
@@ -134,7 +130,6 @@ def list_of(what: str, parse_item: Callable[[str], Any], separator: str = r"[,\s
 
 def _parse_host(value: str) -> str:
     """The host as Django compares it with the Host header: in lower case, and an IPv6 address in brackets."""
-    # The pattern accepts `*`, a name or IPv4 address with an optional leading dot, or an IPv6 address in brackets.
     if re.fullmatch(r"\*|\.?[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\]", value, re.ASCII):
         return value.lower()
     if value.startswith("*."):

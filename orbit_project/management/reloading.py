@@ -37,13 +37,12 @@ def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], No
         return
     changed = threading.Event()
     watcher = threading.Thread(target=_stop_on_change, args=[changed], name="orbit-reloader", daemon=True)
-    serve(watcher.start)  # This returns when the node has stopped.
+    serve(watcher.start)
     if changed.is_set():
         sys.exit(RELOAD_STATUS)
 
 
 def _run_children() -> int:
-    """Starts this command again after each reload, and forwards requests to stop. Returns the exit status."""
     environ = {**os.environ, autoreload.DJANGO_AUTORELOAD_ENV: "true"}
     while True:
         child = subprocess.Popen(autoreload.get_child_arguments(), env=environ, close_fds=False)  # noqa: S603

@@ -24,7 +24,6 @@ def _for_all_tenants(request: HttpRequest) -> bool:
 
 
 def _if_used(feature: str) -> Callable[[HttpRequest], bool]:
-    """Hides an item from the users of a project that does not use the feature."""
     # The import is late, because the settings import this module before the models can be loaded.
     finder = "orbit_project.operators_site.used_features.used_features"
     return lambda request: _for_accounts(request) or feature in import_string(finder)(request)
@@ -55,7 +54,6 @@ def _item(
 
 def _selected_link(request: HttpRequest) -> str | None:
     """Returns the most specific menu link that matches the request. The theme would select every matching link."""
-    # Every menu item asks for the result, so it is cached in the request.
     if "orbit.menu_link" not in request.META:
         # Only the items from `_item` have "active". This leaves out the dashboard, whose path would match every page.
         links = [item["link"](request) for group in _MENU for item in group["items"] if "active" in item]

@@ -18,8 +18,6 @@ API_PREFIX: Final = "/v1/"
 
 
 class _PagesOnly(MiddlewareMixin):
-    """Mixin that skips a middleware for calls of the API."""
-
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         if request.path_info.startswith(API_PREFIX):
             return self.get_response(request)

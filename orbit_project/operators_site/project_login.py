@@ -57,7 +57,6 @@ class ProjectLoginMiddleware:
 
 
 def _authenticate(request: HttpRequest) -> logins.Login:
-    """Verifies the request's signature, and sets its user, path prefix and origin. Raises LoginRefused."""
     application_by_key = {login_key.key: login_key.application for login_key in settings.ORBIT.login_keys}
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)

@@ -53,11 +53,10 @@ def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
 
 
 def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = True) -> set[str]:
-    """Returns the names of the loops that have nothing to do. `among` limits which loops are asked about."""
     with reading() as tx:
         queries = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
         if recheck_expected.is_set():
-            queries.append(("resource keys", "SELECT 0"))  # A time of 0 means that there is work now.
+            queries.append(("resource keys", "SELECT 0"))
         elif with_sequences:
             queries.append(("resource keys", _earliest("orbit_sequence", "recheck_at")))
         names, selects = zip(*queries, strict=True)
@@ -73,7 +72,6 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
     """
     return [
         ("sweep", sweeps.next_sweep_sql(tx)),
-        # Any task that waits for a child counts as work.
         ("children", "SELECT 0 FROM orbit_wait WHERE child_id > '' ORDER BY child_id LIMIT 1"),
         ("resource keys", _earliest("orbit_resource_key", "recheck_at")),
         ("fairness keys", _earliest("orbit_fairness_key", "expires_at")),

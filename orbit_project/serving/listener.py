@@ -99,7 +99,6 @@ class Listener:
             self._loop.call_soon_threadsafe(action)
 
     def _run(self) -> None:
-        """Listens until the server stops, and reconnects after each failure."""
         borrow_for(LISTENER_KEY)  # This thread's connection counts against its own share of the connection pool.
         channel = backend_of(connections[DATABASE]).channel
         while channel is not None and not self._stopping.is_set():

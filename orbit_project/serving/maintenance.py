@@ -43,7 +43,7 @@ FOLDING_STOP_SECONDS = 3.0  # the same for the last run of the loop `ranking`
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
     """Returns the loops of the maintenance role. A loop's step returns True if more work remains."""
-    parents = ParentWaker()  # resumes the tasks that wait for their children
+    parents = ParentWaker()
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
         Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),
@@ -100,7 +100,6 @@ def ranking(load: Load = UNLOADED) -> Loop:
 
 
 def bookmarking(load: Load = UNLOADED) -> Loop:
-    """Returns the loop that refreshes this process's bookmarks."""
     return Loop("bookmarks", settings.ORBIT.scan_cycle_ms / 1000, bookmarks.refresh, load=load)
 
 

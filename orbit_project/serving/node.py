@@ -75,15 +75,15 @@ class Node:
     parts: Sequence[Part]
     websocket_application: AsgiApplication
     websocket_paths: Mapping[bytes, int]
-    changed: Callable[[Sequence[Wait]], set[Key]]  # finds the long polls whose task or feed has changed
+    changed: Callable[[Sequence[Wait]], set[Key]]
     owner_of: Callable[[str], TokenOwner | None]  # returns None for an invalid token
     relay: HintRelay  # passes hints to subscribers in the event loop; unrelated to an outbox's relay
-    throttle: Throttle  # delays the work of callers that overload the node
-    api_pool: BoundedPool | None = None  # Pass one to share it with a part. With None, the node creates its own.
+    throttle: Throttle
+    api_pool: BoundedPool | None = None
 
     def __post_init__(self) -> None:
         load = self.throttle.load
-        SOCKETS.load = load  # The event loop's selector reads fewer sockets at a time during an overload.
+        SOCKETS.load = load
         self._api_pool = self.api_pool or new_api_pool(self.configuration, load)
         self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None, load=load)
         self._long_polls = LongPolls(self._api_pool, self.changed, self.relay.pace)
@@ -103,7 +103,6 @@ class Node:
             message_bytes_max=self.websocket_paths,
         )
         self.relay.subscribe(self._long_polls.hint)
-        # Through this attribute, the workers' part learns which tasks and namespaces long polls are waiting for.
         self.relay.polled_ids = self._long_polls.polled_ids
         self._server.each_tick.append(measure_pools)
         self._stop_requested = asyncio.Event()
@@ -129,7 +128,6 @@ class Node:
                 started.append(part)
             _keep_the_loop_responsive()
             if isinstance(source, Receiver):
-                # The supervisor's exit counts as a stop signal.
                 self._server.take_from(source, on_gone=self._signalled)
             else:
                 self._server.listen(source)
@@ -143,7 +141,6 @@ class Node:
             await self._stop(started)
 
     def _signalled(self) -> None:
-        """Begins the drain at the first request to stop, and cuts it short at the second."""
         self._force_stop = self._stop_requested.is_set()
         self._stop_requested.set()
 

@@ -89,12 +89,11 @@ def parse_roles(text: str) -> tuple[str, ...]:
 
 
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
-    """Builds the server that `settings.ORBIT` describes, with the parts and WebSocket paths of `roles`."""
     configuration = settings.ORBIT
     load = Load()
     # `relay` passes hints from threads to the event loop. It is unrelated to `outbox_relay`, which sends entries.
     relay, throttle = HintRelay(), Throttle(load)
-    consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
+    consumers: dict[str, AsgiApplication] = {}
     address = configuration.node_addr
     hub = None
     if "workers" in roles:
@@ -125,7 +124,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         consumers[NODES_PATH] = storage_node_socket
     if hub is not None:
         consumers[WORKERS_PATH] = WorkerConsumer.as_asgi(hub=hub)
-        relay.subscribe(index_bookmarks.note_hint)  # It tells the bookmarks of each task that becomes ready.
+        relay.subscribe(index_bookmarks.note_hint)
         parts.append(hub)
     if "maintenance" in roles:
         parts.append(LoopsPart("maintenance", [*loops(load), *outbox_relay.loops(load)]))

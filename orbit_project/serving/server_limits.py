@@ -7,7 +7,7 @@ from tasks_app.limits import KIB
 
 # -- Connections, HTTP and WebSocket together
 CONNECTIONS_MAX = 4096
-LISTEN_BACKLOG = 1024  # connections that have not been accepted yet
+LISTEN_BACKLOG = 1024
 
 # -- How long a client may take (seconds of the monotonic clock)
 HEAD_SECONDS = 10  # from the connection, or the first byte of a further request, to the end of the headers
@@ -30,8 +30,8 @@ RESPONSE_BYTES_MAX = 2 * 1024 * 1024 * KIB
 
 # -- Work that waits
 # In the names that end in PER_TURN, a turn is one iteration of the event loop.
-SOCKETS_PER_TURN = 16  # read per event loop iteration, before other events are handled
-OVERLOAD_SOCKETS_PER_TURN = 3  # replaces `SOCKETS_PER_TURN` while the server is overloaded
+SOCKETS_PER_TURN = 16
+OVERLOAD_SOCKETS_PER_TURN = 3
 ACCEPTS_PER_TURN = 8
 API_WAITING_PER_THREAD = 32  # jobs that may wait in a pool's queue, for each of its threads
 PAGE_THREADS = 4  # for everything except the API: the admin site, readiness and metrics

@@ -94,7 +94,6 @@ def count_refusal(refusal: Refusal) -> None:
 
 
 def throttled(caller: str, kind: str, *, is_first: bool) -> None:
-    """Counts a piece of work that the throttle has delayed, and logs the caller's first one in an overload."""
     THROTTLED.labels(kind=kind).inc()
     if is_first:
         _log.warning("throttling a caller that is overloading the node", caller=caller)
@@ -156,7 +155,6 @@ def drain_ended(*, attempts_running: int, requests_open: int) -> None:
 
 
 def change_detection_status(error: BaseException | None) -> None:
-    """Logs that the periodic read which wakes long polls has begun to fail, or, if `error` is None, has recovered."""
     if error is None:
         _log.info("change detection for long polls has recovered")
     elif is_database_unavailable(error):

@@ -44,8 +44,6 @@ _TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
 
 
 class Dispatcher:
-    """Connects the claim scheduler to the connections and the database. A server has one."""
-
     def __init__(
         self,
         scheduler: ClaimScheduler,
@@ -115,7 +113,6 @@ class Dispatcher:
             self._last_claims.slot_freed(registration.claimant)
 
     def set_silent(self, connection_id: str, *, is_silent: bool) -> None:
-        """Limits the connection to the tasks that others leave waiting (`silent_workers.py`), or lifts that limit."""
         registration = self._registrations.get(connection_id)
         if registration is None:
             return
@@ -134,7 +131,6 @@ class Dispatcher:
     # -- Learning of work
 
     def hint(self, hint: Hint) -> None:
-        """Resumes the queues in which a commit, on this server or another, may have made a task claimable."""
         if hint.kind is HintKind.WORK_ADDED:
             self._scheduler.announce_work(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
         elif hint.kind is HintKind.CAME_DUE:  # This hint does not say in which queues.
@@ -170,7 +166,6 @@ class Dispatcher:
         return self._last_claims.backlogged_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
-        """Returns which events of other servers can lead to a claim, apart from those of `skipped_queues`."""
         claimants = [registration.claimant for registration in self._registrations.values()]
         waiting = [claimant for claimant in claimants if not skipped_queues.issuperset(claimant.queue_ids)]
         queue_ids = {queue_id for claimant in waiting for queue_id in claimant.queue_ids} - skipped_queues
@@ -191,7 +186,6 @@ class Dispatcher:
             asyncio.get_running_loop().call_soon(self._dispatch)
 
     def _dispatch(self) -> None:
-        """Begins every claim that the scheduler allows now, and sets the timer for the next call."""
         self._is_dispatch_scheduled = False
         now = time.monotonic()
         wake_up_at = self._scheduler.next_wake_up(now)
@@ -236,7 +230,6 @@ class Dispatcher:
         return None
 
     def _take_turn_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
-        """Takes the next turn if it would be this connection's once `ended` of its attempts have finished."""
         registration = self._registrations.get(connection_id)
         if registration is None:
             return None
@@ -259,7 +252,6 @@ class Dispatcher:
         return queue_id in self._last_claims.exhausted_queues
 
     def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
-        """Lends the next claim, if a worker with a free slot is waiting for a task of this queue and handler."""
         turn = self._scheduler.take_turn_for_new_task(queue_id, handler_ref, time.monotonic())
         return None if turn is None else self._lend(turn)
 
@@ -312,7 +304,7 @@ class Dispatcher:
             else:
                 self._claim_committed(turn, connection, outcome, began_ns)
                 if isinstance(allocate, Allocation):
-                    allocate.keep()  # The queues that it served have used their share of the weighted round robin.
+                    allocate.keep()
             self._dispatch_soon()
 
     def _claim_committed(

@@ -14,8 +14,6 @@ _QUEUE_LIMIT_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, Empty
 
 
 class LastClaims:
-    """Sorts the queues and applications by what their latest claims have found."""
-
     def __init__(self, scheduler: ClaimScheduler) -> None:
         self._scheduler = scheduler
         # The claim got all the tasks that it asked for.
@@ -61,7 +59,6 @@ class LastClaims:
     # -- What has changed since
 
     def permit_freed(self, hint: Hint) -> None:
-        """Resumes the claims that a limit of the queue, the application or a resource key had stopped."""
         if hint.queue_id in self.limited_queues:
             self.limited_queues.discard(hint.queue_id)
             self._scheduler.announce_work(queue_id=hint.queue_id)
@@ -79,7 +76,6 @@ class LastClaims:
             self._scheduler.announce_work(queue_id=queue_id)
 
     def shares_changed(self, claimant: Claimant) -> None:
-        """Resumes the claims in this worker's queues that left tasks to others, because its load has changed."""
         for queue_id in self._queues_left_to_others.intersection(claimant.queue_ids):
             self._queues_left_to_others.discard(queue_id)
             self._scheduler.announce_work(queue_id=queue_id)

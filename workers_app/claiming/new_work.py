@@ -20,7 +20,6 @@ class ClaimsForNewWork:
         self._loop = asyncio.get_running_loop()
 
     def __call__(self, queue_id: str, handler_ref: int) -> GrantedClaim | None:
-        """Returns a claim if a worker is waiting for such a task and the event loop answers in time."""
         # A worker can be waiting only if the queue's last claim ran out of tasks. If not, spare the event loop.
         if not self._dispatcher.has_run_out(queue_id):
             return None
@@ -32,7 +31,6 @@ class ClaimsForNewWork:
         return answer.result()
 
     def _answer(self, answer: Future[GrantedClaim | None], queue_id: str, handler_ref: int) -> None:
-        """Asks the dispatcher for a claim, unless the thread has stopped waiting. Runs in the event loop."""
         if not answer.set_running_or_notify_cancel():
             return
         granted = None

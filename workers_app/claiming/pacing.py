@@ -8,8 +8,6 @@ from workers_app.claiming.rounds import Connection, Pacing, Waitlist
 
 
 class Pacer:
-    """Counts the cycles, and each connection's speculative claims in the current one."""
-
     def __init__(self, pacing: Pacing, *, cycle_seconds: float, claims_per_cycle: int) -> None:
         self.pacing = pacing
         self.cycle = 0
@@ -30,7 +28,6 @@ class Pacer:
 
     @property
     def next_cycle_at(self) -> float | None:
-        """When the next cycle begins, or None before the first call of `advance`."""
         if self._cycle_began is None:
             return None
         return self._cycle_began + self._cycle_seconds
@@ -41,7 +38,6 @@ class Pacer:
         return not (waitlist.expects_work or connection.has_backlog)
 
     def is_paced(self, connection: Connection) -> bool:
-        """Whether the connection has used up this cycle's claims, and has no reason to expect more tasks."""
         if connection.speculative_claims_cycle != self.cycle or connection.speculative_claims < self._claims_per_cycle:
             return False
         return self.pacing is Pacing.LITERAL or not connection.has_backlog

@@ -25,8 +25,6 @@ class Slots(NamedTuple):
 
 
 class Demand(NamedTuple):
-    """The tasks that are waiting, and the slots that other workers have for them."""
-
     waiting: int  # ready tasks, counted up to the number that would fill every worker
     peers: Sequence[Slots]
 
@@ -68,8 +66,6 @@ class Peers:
 
 
 def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool:
-    """Whether `other` can run every task that `own` could claim from these queues."""
-    # For the two booleans, `>=` means that `other` has the feature if `own` does. For `handlers`, it means a superset.
     has_features = other.resource_keys >= own.resource_keys and other.steps >= own.steps
     return has_features and other.queue_ids.issuperset(queue_ids) and other.handlers >= own.handlers
 

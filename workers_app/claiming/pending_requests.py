@@ -23,20 +23,17 @@ class PendingRequests:
         self.unqueued: OrderedDict[Connection, int] = OrderedDict()  # with the cycle in which it was unqueued
 
     def add(self, connection: Connection) -> None:
-        """Admits a new request, unless an unqueued one has to go first or there is no room."""
         if not self._is_unqueued_request_due() and self._make_room():
             self._admit(connection)
         else:
             self._turn_away(connection)
 
     def admit_unqueued(self) -> None:
-        """Admits the requests that were unqueued in an earlier cycle, oldest first, while there is room."""
         while self._is_unqueued_request_due() and self._make_room():
             connection, _cycle = self.unqueued.popitem(last=False)
             self._admit(connection)
 
     def withdraw(self, connection: Connection) -> None:
-        """Removes the connection's request, unless its claim is running."""
         if connection.state is RequestState.RUNNING:
             return
         self._waitlists.leave(connection)
@@ -55,7 +52,6 @@ class PendingRequests:
         return oldest_cycle < self._pacer.cycle
 
     def _make_room(self) -> bool:
-        """Returns whether another request fits. If necessary, displaces one that cannot be served now."""
         if len(self.pending) < self._pending_max:
             return True
         blocked = next((connection for connection in self.pending if _is_blocked(connection)), None)

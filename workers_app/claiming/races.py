@@ -15,8 +15,6 @@ TICKS_PER_POLL_MAX: Final = 5
 
 
 class Races:
-    """Keeps a polling interval for each connection, which lost races lengthen and claimed tasks shorten."""
-
     def __init__(self) -> None:
         self._ticks_per_poll: dict[str, int] = {}  # by connection
         self._skipped_ticks = 0
@@ -38,7 +36,6 @@ class Races:
             self._ticks_per_poll[connection_id] = min(TICKS_PER_POLL_MAX, ticks + 1)
 
     def take_poll(self) -> bool:
-        """Counts a tick, and returns whether to read other servers' events in it."""
         ticks_per_poll = min(self._ticks_per_poll.values(), default=1)
         is_due = self._skipped_ticks + 1 >= ticks_per_poll
         self._skipped_ticks = 0 if is_due else self._skipped_ticks + 1

@@ -13,8 +13,6 @@ from workers_app.claiming.spreading import Spreading
 
 
 class WorkerConnection(Protocol):
-    """A connection as the dispatcher sees it."""
-
     connection_id: str
 
     @property
@@ -45,10 +43,9 @@ class Registration:
     connection: WorkerConnection
     claimant: Claimant
     spreading: Spreading
-    silent_filter: SilentWorkerFilter | None = None  # set while the worker is silent
+    silent_filter: SilentWorkerFilter | None = None
 
     def claim_request(self, turn: ClaimTurn, allocate: Allocate, now: float) -> ClaimRequest:
-        """Returns the request for a turn. `allocate` chooses among the tasks that the worker could take."""
         connection = self.connection
         if self.silent_filter is None:
             slow_keys = connection.slow_keys

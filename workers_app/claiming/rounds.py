@@ -46,8 +46,6 @@ class WaitlistKey(NamedTuple):
 
 
 class Membership(NamedTuple):
-    """The waitlists on which a connection may wait."""
-
     for_any_task: tuple[Waitlist, ...]
     for_normal_tasks: tuple[Waitlist, ...] = ()  # in a STRICT namespace, while it has no free slot for an urgent task
 
@@ -60,35 +58,29 @@ class Pacing(StrEnum):
 
 
 class Announced(Enum):
-    """What the scheduler has been told about new work for a waitlist."""
-
     NOTHING = auto()
     POSSIBLE_WORK = auto()  # For example, a task has become due in some queue of the application.
     CERTAIN_WORK = auto()  # For example, a task was submitted to this queue.
 
 
 class RequestState(Enum):
-    """The state of a connection's request for tasks."""
-
-    IDLE = auto()  # It has no request.
+    IDLE = auto()
     WAITING = auto()  # It is on its waitlists and has claims left in this cycle.
     PACED = auto()  # It has no claims left in this cycle, so only a waitlist that expects work serves it.
     UNQUEUED = auto()  # The scheduler has no room for its request (`SchedulerLimits.requests_max`).
-    RUNNING = auto()  # Its claim is running.
+    RUNNING = auto()
 
 
 @dataclass(eq=False, slots=True)
 class Connection:
-    """A registered connection and its request."""
-
     id: Hashable
     claimant: Claimant
     application: Application
     membership: Membership
-    waitlists: tuple[Waitlist, ...] = ()  # the waitlists that it is on now
+    waitlists: tuple[Waitlist, ...] = ()
     state: RequestState = RequestState.IDLE
     free_capacity: int = 0  # how many more tasks it has asked for
-    reserve: int = 0  # how many tasks its worker prefetches beyond its slots
+    reserve: int = 0
     urgent_capacity: int | None = None  # how much of `free_capacity` may be urgent tasks; None means all
     speculative_claims: int = 0
     speculative_claims_cycle: int | None = None  # the cycle in which they were counted
@@ -121,7 +113,6 @@ Request = tuple[Connection, int]  # a waiting connection and its ticket, a numbe
 
 
 def _rank(request: Request) -> tuple[bool, int]:
-    """Returns a sort key that puts requests with a free slot first, and then older ones."""
     connection, ticket = request
     return not connection.free_slots, ticket
 
@@ -136,15 +127,13 @@ def _first_of(tickets: dict[Connection, int]) -> Request | None:
 
 @dataclass(eq=False, slots=True)
 class Waitlist:
-    """The connections for which a claim would return the same tasks."""
-
     key: WaitlistKey
     queue: Queue
     pacing: Pacing
     member_count: int = 0  # registered connections, waiting or not
     waiting: dict[Connection, int] = field(default_factory=dict)  # each with its ticket, oldest first
     paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
-    is_suspended: bool = False  # its last claim found nothing more
+    is_suspended: bool = False
     expects_work: bool = False  # tasks are known to be waiting, so its next claim is not speculative
     # The work that was announced after its last claim began. That claim may have missed it.
     announced_since_claim: Announced = Announced.NOTHING
@@ -177,7 +166,6 @@ class Waitlist:
         return not paced or (self.expects_work and self.pacing is Pacing.WORK)
 
     def first(self) -> Request | None:
-        """Returns the first request that a claim for this waitlist may serve now, if any."""
         if self.is_suspended or not (self.waiting or self.paced):
             return None
         waiting = _first_of(self.waiting)
@@ -227,8 +215,6 @@ class Queue:
 
 @dataclass(eq=False, slots=True)
 class Application:
-    """An application with connections. Applications are served in rounds."""
-
     name: str
     round: int  # the round in which it gets its next turn
     last_served: int  # a rising number, not a time
@@ -237,7 +223,7 @@ class Application:
     is_throttled: bool = False
     queues: dict[QueueKey, Queue] = field(default_factory=dict)
     servable_queue_count: int = 0
-    turns: int = 0  # how many turns it has had
+    turns: int = 0
     # A heap of (last turn, number, queue). A queue that is no longer servable stays in it until it reaches the top.
     rotation: list[tuple[int, int, Queue]] = field(default_factory=list)
 
@@ -247,7 +233,6 @@ class Application:
             queue.is_in_rotation = True
 
     def next_queue(self) -> Queue:
-        """Returns the servable queue whose turn was longest ago, and drops the queues before it from the rotation."""
         while True:
             _last_turn, _number, queue = self.rotation[0]
             if queue.servable_waitlists:
@@ -256,7 +241,6 @@ class Application:
             queue.is_in_rotation = False
 
     def take_turn(self) -> None:
-        """Moves the next queue to the end of the rotation."""
         _last_turn, _number, queue = heapq.heappop(self.rotation)
         self.turns += 1
         queue.last_turn = self.turns
@@ -265,8 +249,6 @@ class Application:
 
 
 class ApplicationRoundRobin:
-    """Tracks which applications can be served now, and whose turn is next."""
-
     def __init__(self) -> None:
         self.applications: dict[str, Application] = {}
         self._servable: dict[Application, None] = {}
@@ -278,7 +260,6 @@ class ApplicationRoundRobin:
         return bool(self._servable)
 
     def application(self, name: str) -> Application:
-        """Returns the application, and adds it to the next round if it is new."""
         if name not in self.applications:
             self.applications[name] = Application(name, round=self._round + 1, last_served=next(self._numbers))
         return self.applications[name]
@@ -319,7 +300,6 @@ class ApplicationRoundRobin:
         self.drop_if_unused(application)
 
     def refresh(self, waitlists: Iterable[Waitlist]) -> None:
-        """Updates whether these waitlists are servable, and with them their queues and applications."""
         for waitlist in waitlists:
             queue, application = waitlist.queue, waitlist.queue.application
             is_servable = waitlist.first() is not None

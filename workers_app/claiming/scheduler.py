@@ -34,7 +34,7 @@ class SchedulerLimits:
     requests_max: int = 128  # waiting and running together
     claims_per_cycle: int = 4  # speculative claims of one connection
     tasks_per_claim_max: int = 32
-    cycle_seconds: float = 1.0  # how often idle workers poll
+    cycle_seconds: float = 1.0
     empty_answers_max: int = EMPTY_ANSWERS_MAX  # waitlists that are suspended because a claim found nothing
     pacing: Pacing = Pacing.WORK
 
@@ -48,18 +48,16 @@ class ClaimTurn:
     claimant: Claimant
     queue_ids: tuple[str, ...]
     limit: int
-    urgent_limit: int | None  # how many of the tasks may have a priority above 0; None means all
+    urgent_limit: int | None
     is_speculative: bool
-    free_slots: int  # how many of the tasks the worker can run at once; it prefetches the others
+    free_slots: int
 
 
 @dataclass(frozen=True, slots=True)
 class Occupancy:
-    """Figures for the metrics: the requests in each state, and the suspended waitlists."""
-
     waiting: int
     running: int
-    unqueued: int  # beyond `requests_max`
+    unqueued: int
     empty_answers: int
 
 
@@ -114,7 +112,6 @@ class ClaimScheduler:
         self._requests.admit_unqueued()
 
     def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
-        """Moves the connection to the waitlists of silent workers (see `silent_workers.py`), or back."""
         connection = self._connections[connection_id]
         previous = connection.membership
         connection.membership = self._waitlists.add_member(
@@ -165,10 +162,7 @@ class ClaimScheduler:
     # -- Beginning a claim
 
     def take_turns(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
-        """Returns the claims to run now, in order.
-
-        `running_attempts` has a count for each application. Of two that are equally due, the one with fewer goes first.
-        """
+        """Returns the claims to run now, in order."""
         self._advance_cycle(now)
         turns: list[ClaimTurn] = []
         while self._is_claim_due():

@@ -25,7 +25,7 @@ PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to other workers, u
 SUSPENSION_SECONDS: Final = 5.0
 # If a prefetching worker finds that it need not leave any task, it skips that check for this long.
 BACKLOG_SECONDS: Final = 1.0
-RECENT_SECONDS: Final = 1.0  # How long a finish counts as recent.
+RECENT_SECONDS: Final = 1.0
 # A worker that owns this many tasks, and has finished none recently, treats even a single new task as a spike.
 LONG_TASKS_MIN: Final = 4
 
@@ -39,7 +39,7 @@ class Spreading:
         self._claimant = claimant
         self._peers = peers
         self._patience_seconds = patience_seconds
-        self._ended_at: deque[float] = deque()  # the times of the recent finishes
+        self._ended_at: deque[float] = deque()
         # By a claim's queues: when each task was first left to the others. It covers all candidates of that claim,
         # because the share is only a number, and does not say which of them are taken.
         self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}
@@ -55,7 +55,6 @@ class Spreading:
         ended = len(self._ended_at)
 
         def share(tx: Tx, candidates: Sequence[Candidate]) -> int:
-            """Returns how many of the candidates the claim may take."""
             arrivals = [(candidate.task_id, candidate.available_at) for candidate in candidates]
             left_at = self._left_at.pop(queue_ids, {})  # It is stored again below if this claim leaves tasks too.
             waits_of_left_tasks = [now - left_at[arrival] for arrival in arrivals if arrival in left_at]
@@ -105,7 +104,6 @@ def even_share(own: Slots, demand: Demand) -> int:
     """
 
     def room_below(level: int) -> int:
-        """Counts the tasks that it takes to fill every worker up to `level` tasks."""
         return sum(max(0, min(level, slots.total) - slots.owned) for slots in (own, *demand.peers))
 
     # Search for the lowest number of tasks per worker at which all waiting tasks fit, up to this worker's total.

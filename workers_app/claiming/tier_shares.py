@@ -44,7 +44,6 @@ class Allocation:
     def __call__(
         self, candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
     ) -> list[Candidate]:
-        """Picks up to `limit` candidates, at most `urgent_limit` of them with a priority above 0."""
         credits = ChainMap(self._changed, self._credits)
         picked: list[Candidate] = []
         # Candidates sort in dispatch order, and their `tier` is the negated priority.

@@ -23,7 +23,7 @@ from workers_app.claiming.rounds import (
     WaitlistKey,
 )
 
-Location = tuple[Literal["queue", "namespace", "application"], str]  # where work is announced, with the id
+Location = tuple[Literal["queue", "namespace", "application"], str]
 
 
 class Waitlists:
@@ -36,7 +36,7 @@ class Waitlists:
         self._by_key: dict[WaitlistKey, Waitlist] = {}
         self._by_location: dict[Location, dict[Waitlist, None]] = {}
         self._paced: dict[Connection, None] = {}
-        self._tickets = count(1)  # They give the order in which connections joined.
+        self._tickets = count(1)
         self.suspended: OrderedDict[Waitlist, None] = OrderedDict()  # least recently used first
 
     # -- Members: a waitlist exists for as long as a registered connection may wait on it
@@ -96,7 +96,6 @@ class Waitlists:
     # -- Waiting
 
     def join(self, connection: Connection) -> None:
-        """Puts the connection at the end of its waitlists."""
         is_paced = self._pacer.is_paced(connection)
         connection.state = RequestState.PACED if is_paced else RequestState.WAITING
         connection.waitlists = connection.eligible_waitlists
@@ -119,7 +118,6 @@ class Waitlists:
         self._round_robin.refresh(waitlists)
 
     def rejoin(self, connection: Connection) -> None:
-        """Puts a waiting connection at the end again, because it belongs on other waitlists or is no longer paced."""
         self.leave(connection)
         self.join(connection)
 
@@ -172,7 +170,6 @@ class Waitlists:
             self._round_robin.refresh([waitlist])
 
     def begin_cycle(self) -> None:
-        """Lets every suspended waitlist and every paced connection poll again."""
         suspended = tuple(self.suspended)
         for waitlist in suspended:
             self._resume(waitlist)

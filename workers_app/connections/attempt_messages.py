@@ -57,9 +57,9 @@ class AttemptMessages:
     starter: Starter  # the worker's identity, as a start records it
     connection_id: str
     load: Load
-    accepts_late_results: bool = False  # as the worker's `hello` has asked
+    accepts_late_results: bool = False
     slow_keys: SlowKeys = field(default_factory=SlowKeys)
-    _delayed_answers: int = 0  # how many answers `_delay_answer` is delaying now
+    _delayed_answers: int = 0
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
@@ -70,7 +70,6 @@ class AttemptMessages:
         return results
 
     def _note_start(self, ref: AttemptRef, result: Result) -> None:
-        """Marks the attempt as running, or forgets it if its start was refused."""
         lease_until = result.lease_until
         if result.answer is not Answer.STARTED or lease_until is None:
             self._forget(ref)
@@ -93,7 +92,6 @@ class AttemptMessages:
         telemetry.attempt_started(self.starter.session_id, attempt.attempt_id, attempt.task_id)
 
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
-        """Extends leases and stores progress. A worker that keeps renewing too early gets its answer late."""
         for item in items:
             # Progress normally writes an event too. A flooding application's progress does not, to save work.
             item.with_event = self.principal.application_id not in self.load.flooding
@@ -102,7 +100,7 @@ class AttemptMessages:
         now_us = self.clock.now_us()
         renews_too_often = False
         for index, (item, result) in enumerate(zip(items, results, strict=True)):
-            if result.lease_until is None:  # The renewal was refused.
+            if result.lease_until is None:
                 self._forget(item.ref, running=True)
                 continue
             if item.progress_fault is not None:
@@ -183,7 +181,7 @@ class AttemptMessages:
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
         """Stores the outcomes of attempts, and starts the reservations that the items name as `next`."""
-        for item in items:  # Progress that is being written must commit first, or it would be discarded.
+        for item in items:
             if (progress_written := self._progress_writes.get(item.attempt_id)) is not None:
                 await progress_written.wait()
         for item in items:
@@ -192,7 +190,6 @@ class AttemptMessages:
         return await self._start_remaining(items, results)
 
     def _prepare_finish(self, item: FinishItem) -> None:
-        """Adds what the transaction needs to refill the freed slot, and records whether the task was slow."""
         attempt = self.owned.get(item.attempt_id)
         if attempt is not None:
             item.connection_id = self.connection_id
@@ -220,7 +217,6 @@ class AttemptMessages:
         return await self._accept_late(items, results)
 
     async def _accept_late(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
-        """Lets the successes that arrived after their lease ended resolve UNKNOWN tasks, and updates their answers."""
         late = {
             number: item
             for number, (item, result) in enumerate(zip(items, results, strict=True))
@@ -252,7 +248,6 @@ class AttemptMessages:
         return results
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
-        """Returns tasks that the worker has not run to their queues."""
         results = await self._commit(self.queues.dispatch, [ReleaseItem(item.ref) for item in items])
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.RELEASED:
@@ -311,7 +306,6 @@ class AttemptMessages:
 
 
 def _refusal(item: Item, malformed: Answer) -> Result | None:
-    """Returns the answer to a malformed item, or None if the item is valid."""
     if item.ref.fencing_token == attempt_items.NO_TOKEN:
         return Result(item.attempt_id, malformed)
     if item.fault is not None:

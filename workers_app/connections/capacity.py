@@ -6,9 +6,9 @@ from typing import NamedTuple
 class Capacity(NamedTuple):
     """The limits that a worker has announced in `hello` and `resize`. `owned` is always a number of attempts."""
 
-    total: int = 0  # How many attempts the worker may own, running or not.
-    reserve: int = 0  # The part of the total that is beyond the worker's slots.
-    normal_reserved_slots: int = 0  # The slots that priorities above 0 may not use.
+    total: int = 0
+    reserve: int = 0
+    normal_reserved_slots: int = 0
 
     @property
     def slots(self) -> int:

@@ -83,11 +83,6 @@ CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 
 
 class CommitQueues:
-    """The three commit queues of a server (`dispatch`, `renew` and `step`), and their threads.
-
-    The control pool has `threads` database threads. One more thread is only for renewals.
-    """
-
     def __init__(self, *, threads: int, combined_claim: CombinedClaim = lambda *_: None, load: Load = UNLOADED) -> None:
         self._combined_claim = combined_claim
         self.pool = BoundedPool(
@@ -124,7 +119,6 @@ class CommitQueues:
 
 
 def _renew(items: Sequence[RenewItem]) -> list[Result]:
-    """Renews leases, with access to the database connection that is kept for renewals."""
     with using_reserve():  # This reserve is in the pool of database connections. It is unrelated to a worker's.
         return attempts.renew(_with_tasks(items), wait=False)
 

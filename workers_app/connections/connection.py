@@ -24,7 +24,7 @@ from workers_app.connections.session import Services, Session
 from workers_app.protocol import client_messages, closing, server_messages
 from workers_app.protocol.closing import CloseCode, Closure, ProtocolError
 
-CLOSE_WAIT_SECONDS = 1.0  # How long a close waits for pending answers.
+CLOSE_WAIT_SECONDS = 1.0
 
 
 class State(Enum):
@@ -50,8 +50,6 @@ class Transport(Protocol):
 
 
 class NodeServices(Services, Protocol):
-    """The parts of the server that a connection uses. `WorkersHub` implements them."""
-
     node_id: str
     is_draining: bool
 
@@ -69,7 +67,7 @@ class WorkerConnection:
     ) -> None:
         self.connection_id = connection_id
         self.principal = principal
-        self.session: Session | None = None  # Set by `hello`.
+        self.session: Session | None = None
         self._address = address
         self._api_refusal: str | None = None
         self._transport = transport
@@ -92,7 +90,6 @@ class WorkerConnection:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no attempt is running and no message is being answered."""
         if self.session is None:
             return True
         return not self.session.owned.running and not self._answering
@@ -134,7 +131,6 @@ class WorkerConnection:
         self._in_flight.release()
 
     async def _hello(self, hello: client_messages.Hello) -> None:
-        """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
         self._hello_wait.accept_hello()
         self._session_to_resume = hello.session_id
@@ -185,10 +181,7 @@ class WorkerConnection:
         await self._transport.wait_for_reader()
 
     def end(self, code: CloseCode, reason: str, *, in_reply_to: int | None = None) -> None:
-        """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers.
-
-        `in_reply_to` is the `seq` of the message that caused it, if any.
-        """
+        """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers."""
         if self.has_started_closing:
             return
         self._state = State.CLOSED if self.is_disconnected else State.CLOSING

@@ -23,25 +23,19 @@ from workers_app.protocol.server_messages import RevokeReason
 
 
 class WorkerDrain(Enum):
-    """A drain that the worker requests."""
-
     NONE = auto()
-    REQUESTED = auto()  # The worker sent `drain`.
+    REQUESTED = auto()
     ANSWERED = auto()  # The server answered. It sends `drained` when the connection owns no attempts.
     COMPLETE = auto()  # The server is sending `drained` and then closes.
 
 
 class ServerDrain(Enum):
-    """A drain that the server requests, because it shuts down or an operator asked for it."""
-
     NONE = auto()
     REQUESTED = auto()  # The server sends `drain`. At shutdown, the server closes the connection later.
     CLOSE_WHEN_EMPTY = auto()  # An operator's drain: the connection closes when it owns no attempts.
 
 
 class Closable(Protocol):
-    """The parts of the connection that a drain uses."""
-
     @property
     def has_started_closing(self) -> bool: ...
 
@@ -51,8 +45,6 @@ class Closable(Protocol):
 
 
 class Drains:
-    """The drains of one session. Use it only from the event loop."""
-
     def __init__(self, connection: Closable, attempts: AttemptMessages, offers: Offers) -> None:
         self._connection = connection
         self._attempts = attempts
@@ -78,7 +70,6 @@ class Drains:
             self._worker = WorkerDrain.ANSWERED
 
     def for_shutdown(self) -> None:
-        """Asks the worker to finish or release its attempts, and to connect to another server."""
         if self._begin_server_drain():
             unsent = [attempt for attempt in self._owned if not attempt.is_delivered]
             self._background.spawn(self._connection.send(server_messages.drain()))
@@ -107,7 +98,6 @@ class Drains:
             self.close_if_done()
 
     def close_if_done(self) -> None:
-        """Closes the connection if a drain waits for its last attempt to end, and it has."""
         if len(self._owned) or self._connection.has_started_closing:
             return
         if self._server is ServerDrain.CLOSE_WHEN_EMPTY and self._worker is WorkerDrain.NONE:

@@ -48,7 +48,7 @@ class _Queue(Generic[Item, Result]):
     key: Hashable
     waiting: deque[_Request[Item, Result]] = field(default_factory=deque)
     active: dict[asyncio.Task[None], float] = field(default_factory=dict)  # each with its start time
-    timer: asyncio.TimerHandle | None = None  # calls `_flush` again
+    timer: asyncio.TimerHandle | None = None
 
 
 class Batcher(Generic[Item, Result]):
@@ -121,7 +121,6 @@ class Batcher(Generic[Item, Result]):
             del self._queues[queue.key]
 
     def _seconds_until_concurrent(self, queue: _Queue[Item, Result]) -> float:
-        """Returns how much longer to wait for the newest running transaction, before another starts beside it."""
         wait_seconds = self._patience.seconds
         if self._load.is_heavy:  # In an overload, wait longer: a second one would take another tenant's thread.
             wait_seconds += patience.SECONDS_MAX

@@ -17,25 +17,21 @@ from workers_app.sessions import OpenedSession
 
 class HelloState(Enum):
     NOT_OPENED = auto()
-    AWAITED = auto()  # The socket is open and the timeout is running.
+    AWAITED = auto()
     OVER = auto()  # `hello` has arrived, or the connection has ended without it.
 
 
 class HelloWait:
-    """Accepts one `hello` within a time limit."""
-
     def __init__(self) -> None:
         self._state = HelloState.NOT_OPENED
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, on_timeout: Callable[[str], None]) -> None:
-        """Starts the timeout. `on_timeout` receives the reason to close with."""
         seconds = settings.ORBIT.hello_timeout_ms / 1000
         self._state = HelloState.AWAITED
         self._timer = asyncio.get_running_loop().call_later(seconds, on_timeout, f"no hello within {seconds:g} s")
 
     def accept_hello(self) -> None:
-        """Stops the timeout. Raises ProtocolError unless this is the awaited `hello`."""
         if self._state is not HelloState.AWAITED:
             raise ProtocolError("hello was already sent")
         self.stop()

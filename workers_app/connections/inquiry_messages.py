@@ -43,7 +43,7 @@ class InquiryMessages:
         """Records an answer, or takes the next inquiry, and returns the reply. Runs in a database thread."""
         if isinstance(message, Answer):
             return server_messages.answered(re=message.seq, outcome=answering.answer(self._respondent, message.reply))
-        question = asking.take(self._respondent)  # Assigns a due inquiry to this worker.
+        question = asking.take(self._respondent)
         if question is None:
             return server_messages.inquired(re=message.seq)
         capability = self._capabilities[question.about.task.handler_ref]

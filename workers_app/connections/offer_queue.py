@@ -32,7 +32,6 @@ class OfferQueue:
 
     @property
     def is_backed_up(self) -> bool:
-        """Whether offers are waiting for the worker to read earlier ones."""
         return self._current is not None and bool(self._offers)
 
     def extend(self, offers: Iterable[Offer]) -> None:

@@ -63,7 +63,6 @@ class Offers:
         self._background = Background()
 
     async def start(self) -> None:
-        """Begins to request tasks, unless `stop` was called before."""
         if not self._is_stopped:
             self._dispatcher.register(self, self.claimant)
             await self.revoke_excess()
@@ -107,7 +106,6 @@ class Offers:
 
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
-        """The fairness keys, each with its queue, that a claim must keep from filling the reserve."""
         # In a STRICT namespace no key counts as slow, because skipping its tasks could pass over an urgent one.
         if not self.reserve or self._is_strict:
             return frozenset()
@@ -159,7 +157,6 @@ class Offers:
     # -- Offers
 
     def deliver(self, offers: Sequence[Offer]) -> None:
-        """Offers as many claimed tasks as fit the worker's capacity, including its reserve, and releases the rest."""
         free_capacity = 0 if self._is_stopped else self.capacity.free(len(self._owned))
         attempts = [OwnedAttempt.of(offer.task, is_delivered=False) for offer in offers]
         for attempt in attempts:
@@ -182,7 +179,6 @@ class Offers:
         self._on_released()
 
     async def _send_offer(self, offer: Offer) -> None:
-        """Sends one offer when the worker is ready to read it, unless its attempt has ended meanwhile."""
         await self._wait_for_reader()
         attempt = self._owned.get(offer.task.attempt_id or "")
         if attempt is None or self._is_stopped:
@@ -211,7 +207,6 @@ class Offers:
         return self._owned.unstarted_newest_first()
 
     async def revoke_excess(self) -> None:
-        """Revokes unstarted reservations beyond the capacity, newest first."""
         excess = self.capacity.excess(len(self._owned))
         await self.revoke(self._owned.unstarted_newest_first()[:excess], RevokeReason.CAPACITY)
 
@@ -223,7 +218,6 @@ class Offers:
             self.request_tasks()
 
     async def revoke(self, unstarted: Sequence[OwnedAttempt], reason: RevokeReason) -> None:
-        """Releases the attempts, and sends `revoke` for those that the worker was offered."""
         released = set(await self._attempts.release_unstarted(unstarted))
         for attempt in unstarted:
             if attempt.attempt_id in released and attempt.is_delivered:

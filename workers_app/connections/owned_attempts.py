@@ -21,8 +21,6 @@ ExpiryReason = RevokeReason | CancelReason
 
 @dataclass(slots=True)
 class OwnedAttempt:
-    """One reservation or running attempt."""
-
     attempt_id: str
     task_id: str
     fencing_token: int
@@ -39,7 +37,7 @@ class OwnedAttempt:
     is_delivered: bool = True  # its offer was sent to the worker, or is being sent
     early_renewals: int = 0  # renewals that came too early, minus those on time; if it is high, answers are delayed
     renewed_at: int = 0  # 0 until the first renewal
-    cancels_sent: frozenset[CancelReason] = frozenset()  # the reasons for which `cancel` was sent
+    cancels_sent: frozenset[CancelReason] = frozenset()
 
     @classmethod
     def of(cls, task: TaskRow, *, is_delivered: bool) -> Self:
@@ -74,8 +72,8 @@ class OwnedAttempts:
 
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self._on_first = on_first
-        self.running = 0  # the number of those that have started
-        self.urgent = 0  # those with a priority above 0
+        self.running = 0
+        self.urgent = 0
         self._attempts: dict[str, OwnedAttempt] = {}  # in the order of their claims
         self._by_task: dict[str, str] = {}  # task id -> attempt id
         self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap of (time, number, attempt id, reason)
@@ -91,7 +89,6 @@ class OwnedAttempts:
         return self._attempts.get(attempt_id)
 
     def find(self, ref: AttemptRef) -> OwnedAttempt | None:
-        """Returns the attempt, if it is owned with the same fencing token."""
         attempt = self._attempts.get(ref.attempt_id)
         return attempt if attempt is not None and attempt.fencing_token == ref.fencing_token else None
 
@@ -99,7 +96,6 @@ class OwnedAttempts:
         return self._attempts.get(self._by_task.get(task_id, ""))
 
     def add(self, attempt: OwnedAttempt) -> None:
-        """Adds an attempt, or replaces the one with the same id."""
         if not self._attempts:
             self._on_first()
         self.drop(attempt.attempt_id)
@@ -145,10 +141,7 @@ class OwnedAttempts:
         return [attempt for attempt in newest_first if not (attempt.is_running and attempt.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
-        """Removes the expired timers, and returns the attempt id and the reason of each.
-
-        The timer of a dropped attempt is discarded, and that of a lease that was renewed is set again.
-        """
+        """Removes the expired timers, and returns the attempt id and the reason of each."""
         expiries = []
         while self._expiries and self._expiries[0][0] <= now_us:
             _, _, attempt_id, reason = heapq.heappop(self._expiries)

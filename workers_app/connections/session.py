@@ -33,8 +33,6 @@ BULK_ANSWER_LENGTH = 16 * 1024  # A longer answer carries recorded steps or a pa
 
 
 class Connection(Closable, Protocol):
-    """The parts of the connection that a session uses."""
-
     connection_id: str
     principal: Principal
 
@@ -42,8 +40,6 @@ class Connection(Closable, Protocol):
 
 
 class Services(Protocol):
-    """The parts of the server that a session uses."""
-
     commit_queues: CommitQueues
     dispatcher: Dispatcher
     clock: DatabaseClock
@@ -52,8 +48,6 @@ class Services(Protocol):
 
 
 class Session:
-    """A worker from its `hello` until its connection ends: its attempts, offers, inquiries and drains."""
-
     def __init__(
         self, hello: client_messages.Hello, opened: sessions.OpenedSession, *, connection: Connection, node: Services
     ) -> None:
@@ -97,7 +91,6 @@ class Session:
     # -- Answers
 
     def message_received(self) -> None:
-        """Records that the worker is alive. The message may wait a long time for `answer`."""
         self.offers.worker_answered()
 
     async def answer(self, message: client_messages.SequencedMessage) -> None:
@@ -175,7 +168,6 @@ class Session:
         await self.offers.revoke_excess()
 
     def drain_for_shutdown(self) -> None:
-        """Asks the worker to move to another server, because this one is shutting down."""
         was_draining = self.drains.has_begun
         self.drains.for_shutdown()
         if self.drains.has_begun and not was_draining:
@@ -200,7 +192,6 @@ class Session:
     # -- Notices
 
     def tick(self, now_us: int) -> None:
-        """Handles the leases, deadlines and timeouts that have expired by the database's clock."""
         self.offers.tick(now_us)
         for attempt_id, reason in self.owned.due(now_us):
             if isinstance(reason, RevokeReason):
@@ -209,7 +200,6 @@ class Session:
                 self.send_cancel(attempt_id, reason)
 
     def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
-        """Handles an attempt whose reservation was revoked or whose lease expired."""
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
@@ -227,7 +217,6 @@ class Session:
         self.drains.close_if_done()
 
     def send_cancel(self, attempt_id: str, reason: CancelReason) -> None:
-        """Sends `cancel` for a running attempt, once for each reason."""
         attempt = self.owned.get(attempt_id)
         if attempt is not None and attempt.is_running and reason not in attempt.cancels_sent:
             attempt.cancels_sent |= {reason}
@@ -239,7 +228,6 @@ class Session:
             self._background.spawn(self._connection.send(server_messages.inquiries_due()))
 
     def repeat_cancel_requests(self, tasks: Iterable[TaskRow]) -> None:
-        """Sends the `cancel` messages that a resumed session may have missed while it was disconnected."""
         for task in tasks:
             if task.cancel_requested_at is not None:
                 self.send_cancel(task.attempt_id or "", CancelReason.REQUESTED)

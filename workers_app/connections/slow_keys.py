@@ -18,8 +18,6 @@ QueueAndKey = tuple[str, str | None]
 
 
 class SlowKeys:
-    """The slow keys of one connection. Beyond `KEYS_MAX`, the one that finished longest ago is forgotten."""
-
     def __init__(self) -> None:
         self._keys: dict[QueueAndKey, None] = {}  # in the order of their latest finishes
         self._busy_until: dict[str, int] = {}  # by queue
@@ -35,7 +33,6 @@ class SlowKeys:
         return frozenset((queue_id, key) for queue_id, key in self._keys if busy_queues <= {queue_id})
 
     def task_finished(self, queue_id: str, key: str | None, *, started_at: int, now_us: int) -> None:
-        """Marks the key as slow if its task was. Otherwise clears the mark, and counts the queue as busy."""
         self._keys.pop((queue_id, key), None)
         if now_us - started_at < SLOW_US:
             self._busy_until[queue_id] = now_us + BUSY_US

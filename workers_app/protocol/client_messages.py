@@ -92,8 +92,6 @@ class LogItem(Item):
 
 @dataclass
 class Answer:
-    """The worker's finding for an inquiry."""
-
     seq: int
     reply: Reply
 

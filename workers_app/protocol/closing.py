@@ -5,17 +5,15 @@ from typing import Final, NamedTuple
 
 
 class CloseCode(IntEnum):
-    """The close codes of `orbit.worker.v1`."""
-
     NORMAL = 1000  # after `drained`
-    TOO_LARGE = 1009  # a frame is over the size limit
+    TOO_LARGE = 1009
     NODE_RESTARTS = 1012  # the worker should reconnect, as after a shutdown or an operator's drain
-    PROTOCOL = 4400  # a message that does not parse or validate
+    PROTOCOL = 4400
     CREDENTIAL = 4401  # revoked or expired
     FORBIDDEN = 4403  # a queue is unknown, in another namespace or out of scope, or `workers:consume` is missing
     SILENT = 4408  # no hello, or silent for too long
-    TAKEN_OVER = 4409  # the session was resumed on another connection
-    NODE_FULL = 4429  # the server has reached its limit of connections
+    TAKEN_OVER = 4409
+    NODE_FULL = 4429
 
 
 # The `code` of the `error` message sent before a close.
@@ -44,8 +42,6 @@ DROPPED, INTERNAL_ERROR = 1006, 1011
 
 
 class Closure(NamedTuple):
-    """Why the server closed a connection."""
-
     code: int
     reason: str
 

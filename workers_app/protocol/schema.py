@@ -24,7 +24,6 @@ SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNSOLICITED)
 
 
 def worker_schema() -> Schema:
-    """The JSON Schema of every message, both directions; one message is one of `$defs`."""
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "$id": "urn:orbit:worker:v1",
@@ -42,7 +41,6 @@ def worker_schema() -> Schema:
 
 
 def worker_asyncapi() -> Schema:
-    """The AsyncAPI 3.1 document of the same messages, seen from the server: it receives `worker`, it sends `server`."""
     description = (
         "Workers pull tasks over one WebSocket, subprotocol `orbit.worker.v1`. Every worker message except `hello` "
         "carries `seq` and gets exactly one reply with the same number in `re`. Close codes: "

@@ -97,7 +97,6 @@ class Command(DjangoMigrate):
         """A hook for subclasses, called when a migration could not lock its table and will be tried again."""
 
     def _try_to_migrate(self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]) -> bool:
-        """Runs Django's `migrate` once. Returns False if a migration could not get a lock and must be tried again."""
         # A read-only run takes no lock, because that would create the lock's table or file. A run with `--prune` is not
         # read-only: Django applies that option even with `--plan` or `--check`.
         is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
@@ -126,7 +125,6 @@ class Command(DjangoMigrate):
         waits.say("another process is migrating this database; waiting for it to finish")
 
     def _convert_tables(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
-        """Converts the MySQL tables that use another storage engine to InnoDB, or only lists them if options say so."""
         tables = tables_without_innodb(connection)
         if tables and options["check_unapplied"]:
             raise CommandError(f"these tables must be converted to InnoDB: {', '.join(tables)}")
@@ -140,7 +138,6 @@ class Command(DjangoMigrate):
 
 
 def _require_stopped_servers(waits: WaitReporter, plan: Sequence[tuple[Migration, bool]], **kwargs: object) -> None:
-    """Receives `pre_migrate`, and raises CommandError if a server is running that the plan needs stopped."""
     pending = [migration for migration, is_backwards in plan if not is_backwards]
     if not any(getattr(migration, "needs_stopped_servers", False) for migration in pending):
         return

@@ -97,7 +97,7 @@ class Command(BaseCommand):
         signal.signal(signal.SIGINT, signal.default_int_handler)
         line = sys.stdin.readline()
         if not line:
-            return  # The parent has already stopped.
+            return
         setup = json.loads(line)
         parent = Parent(setup["parent"], is_burst=setup.get("burst", False))
         threading.Thread(target=parent.watch, name="orbit-parent", daemon=True).start()
@@ -111,7 +111,7 @@ class Command(BaseCommand):
         _trust_project(setup)
         if settings.ORBIT.log_level == "WARNING":  # The worker prints its failed tasks to the same console.
             task_metrics.logger.setLevel(logging.ERROR)
-        guard.install()  # From now on, transactions are refused if the database is a copy or is being recovered.
+        guard.install()
         connection.close()
         self._serve(parent, listener_descriptor=setup["listener"])
 
@@ -179,7 +179,6 @@ def _explaining_failure(parent: "Parent", *, is_restart: bool) -> Iterator[None]
 
 
 def _obstacles(setup: dict[str, Any], *, is_copy: bool) -> list[str]:
-    """Returns the reasons why a production node could not serve, even if the parent admitted it to the database."""
     if "tenant" not in setup:
         return []
     tenant = setup["tenant"]
@@ -235,7 +234,7 @@ class Parent:
         self._pid = pid
         self._is_burst = is_burst
         self._admitted = threading.Event()
-        self._loop: asyncio.AbstractEventLoop | None = None  # set once the node serves
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
 
     def wait_for_admission(self, report: str) -> None:
@@ -277,7 +276,6 @@ class Parent:
             self._channel.sendall(f"{line}\n".encode())
 
     def watch(self) -> None:
-        """Receives the parent's answers until it disconnects or dies, and then ends this process."""
         # The socket alone is not enough: a process that the parent has forked may keep it open.
         exits = _exit_descriptors(self._pid)
         seconds = EXIT_POLL_SECONDS if exits else POLL_SECONDS
@@ -320,7 +318,6 @@ class UninterruptedMigrate(Migrate):
         self._total = self._applied + len(plan)  # The plan of a retry contains only what is left.
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
-        """Holds `uninterrupted` while a migration runs."""
         if action == "apply_start":
             self._allow_exit()  # The lock may still be held if the previous try failed, and so reported no success.
             if self._parent.has_disconnected:

@@ -26,9 +26,9 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, *args: Any, **options: Any) -> None:
-        watchdog.start()  # ends the process if a thread dies or hangs
-        first_start.watch()  # lets work wait if `migrate` has not run yet
-        CopyGuard().install()  # refuses transactions while the database is a copy or is being recovered
+        watchdog.start()
+        first_start.watch()
+        CopyGuard().install()
         with pooling(settings.ORBIT.database_connections), asyncio.Runner() as runner:
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)

@@ -44,9 +44,9 @@ class Command(ServerCommand):
     def handle(self, *args: Any, bind: Address | None, **options: Any) -> None:
         if bind is None:
             raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
-        watchdog.start()  # ends the process if a thread dies or hangs
-        first_start.watch()  # lets work wait if `migrate` has not run yet
-        CopyGuard().install()  # refuses transactions while the database is a copy or is being recovered
+        watchdog.start()
+        first_start.watch()
+        CopyGuard().install()
         try:
             with pooling(settings.ORBIT.database_connections):
                 asyncio.run(self._serve(bind))
@@ -62,7 +62,6 @@ class Command(ServerCommand):
             owner=Owner(node_id),
             roles=[NODES],
             node_address=(bind.host, bind.port),
-            # The limit on file descriptors may allow fewer.
             connections_max=connections_allowed(NODE_CONNECTIONS_MAX),
         )
         await part.start()

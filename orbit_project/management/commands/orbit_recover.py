@@ -110,7 +110,6 @@ class Command(ServerCommand):
 def _find_lost_entries(
     outboxes: Iterable[tuple[str, Iterable[ExportedEntry]]],
 ) -> tuple[list[Entry], list[CommandError]]:
-    """Returns the entries whose tasks the backup lacks, and an objection for each outbox that cannot be used."""
     lost: list[Entry] = []
     objections: list[CommandError] = []
     for name, exported in outboxes:
@@ -195,7 +194,6 @@ def _objections_to_stop(stopped_at: int | None, last: Attempt | None) -> Iterato
 
 
 def _entries(name: str, exported: Iterable[ExportedEntry]) -> Iterator[Entry]:
-    """Yields the exported entries of the outbox of `application/namespace`, validated for the recovery."""
     application, _, namespace = name.partition("/")
     namespace_row = Namespace.objects.filter(application__name=application, name=namespace).first()
     if namespace_row is None:

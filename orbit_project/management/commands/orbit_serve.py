@@ -140,16 +140,15 @@ def run_node(
 ) -> None:
     """Serves in this process until SIGTERM or SIGINT."""
     start_tracing_if_enabled()
-    first_start.watch()  # lets work wait if `migrate` has not run yet
+    first_start.watch()
     if not set(HTTP_ROLES).issuperset(roles):
-        CopyGuard().install()  # refuses transactions while the database is a copy or is being recovered
+        CopyGuard().install()
     node = compose(roles, is_multiprocess=isinstance(source, Receiver))
     with pooling(settings.ORBIT.database_connections):
         node.run(source, drain_seconds=drain_seconds, on_ready=on_ready)
 
 
 def bind(address: Address, family: socket.AddressFamily = socket.AF_UNSPEC) -> socket.socket:
-    """Returns a socket that is bound but not yet listening. Port 0 picks a free port."""
     try:
         address_infos = socket.getaddrinfo(
             address.host, address.port, family, socket.SOCK_STREAM, flags=socket.AI_PASSIVE

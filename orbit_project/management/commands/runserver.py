@@ -59,7 +59,7 @@ class Command(runserver.Command):
             self.stderr.write(f"warning: serving only the API and the admin site, so no tasks run here: {obstacle}")
 
         def announce() -> None:
-            on_ready()  # starts the reloader's file watcher, if there is one
+            on_ready()
             self.stdout.write(f"Starting development server at http://{address}/")
             self.stdout.write(f"For workers and clients, set ORBIT_URL=http://{address}")
             self.stdout.write("Quit the server with CONTROL-C. In production, use orbit_serve.")

@@ -32,7 +32,6 @@ class Callers:
         self._owner_of = owner_of
         # Maps a token's digest to its owner and refresh time, least recently used first.
         self._cache: OrderedDict[bytes, tuple[TokenOwner, float]] = OrderedDict()
-        # Maps the digest of each token that is being looked up to the callbacks that wait for the result.
         self._pending_lookups: dict[bytes, list[Callable[[TokenOwner | None], None]]] = {}
 
     def identify(self, head: Head, callback: Callable[[TokenOwner | None], None]) -> None:

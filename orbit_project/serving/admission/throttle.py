@@ -80,14 +80,14 @@ class _Account:
     caller: str
     is_tenant: bool
     seconds: float = 0.0  # processor time that its jobs have used
-    admitted: float = 0.0  # jobs that were allowed to start
+    admitted: float = 0.0
     done: float = 0.0  # jobs that have finished in threads
     idle_checks: int = 0  # checks since its last job was admitted
     flooding_checks: int = 0  # it counts as flooding for this many more checks
-    next_at: float = -math.inf  # when its next job may start
+    next_at: float = -math.inf
     # For each kind, the waiting jobs in order of arrival, each with its body's size. The kind that is next comes first.
     waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)
-    timer: asyncio.TimerHandle | None = None  # releases the next waiting job
+    timer: asyncio.TimerHandle | None = None
     is_reported: bool = False  # whether its throttling was logged during this overload
 
     def is_within(self, share: float) -> bool:
@@ -115,7 +115,6 @@ class _Account:
         self.idle_checks = 0
 
     def take_next(self) -> Work | None:
-        """Removes and returns the oldest waiting job of the kind whose turn it is, or None if no job waits."""
         for kind in list(self.waiting):
             queue = self.waiting.pop(kind)
             self.waiting[kind] = queue  # This moves the kind to the end.
@@ -127,8 +126,6 @@ class _Account:
 
 
 class Throttle:
-    """Admits work by caller. `run()` adjusts the share."""
-
     def __init__(self, load: Load) -> None:
         self.load = load
         self.share = math.inf
@@ -157,7 +154,7 @@ class Throttle:
         queue = account.waiting.setdefault(kind, {})
         # Only new requests and handshakes are rejected. Claims and reruns of long polls belong to accepted work.
         if kind in (Kind.REQUEST, Kind.HANDSHAKE) and _is_full(queue):
-            if self.load.is_heavy:  # The share is below `HALF`.
+            if self.load.is_heavy:
                 if not account.flooding_checks:
                     telemetry.flooding(caller)
                 account.flooding_checks = RETENTION_CHECKS
@@ -170,7 +167,6 @@ class Throttle:
         return lambda: queue.pop(work, None)
 
     def admit_claim(self, application_id: str, work: Work) -> None:
-        """Calls `work`, which starts a claim for one of the application's workers, now or later. It never rejects."""
         self.admit(application_id, Kind.CLAIM, work, is_tenant=True)
 
     def _release_later(self, account: _Account) -> None:
@@ -215,7 +211,7 @@ class Throttle:
         is_overloaded = is_late and self._checks_on_time < LATE_WINDOW_CHECKS
         self._checks_on_time = 0 if is_late else self._checks_on_time + 1
         tenants = {caller for (caller, _), account in self._accounts.items() if account.is_tenant}
-        equal_share = max(SHARE_MIN, HALF / max(1, len(tenants)))  # the floor of the share
+        equal_share = max(SHARE_MIN, HALF / max(1, len(tenants)))
         if not is_overloaded:
             share = self.share + SHARE_REGAINED
         elif queued + self._count_delayed_jobs() >= FLOOD_WAITING:
@@ -249,7 +245,6 @@ class Throttle:
         self.load.flooding = frozenset(account.caller for account in accounts if account.flooding_checks)
 
     def _update_usage(self, *, decay: float, checks: int = 1) -> None:
-        """Ages all accounts, forgets the idle ones, and adds the processor times that the pools have measured."""
         for name, account in list(self._accounts.items()):
             account.seconds *= decay
             account.admitted *= decay

@@ -34,7 +34,7 @@ from workers_app.poll_pace import PollPace
 
 POLL_SECONDS = 0.25
 QUIET_POLL_SECONDS = 1.0
-_FAILURE_SLOWDOWN = 5  # After a failed poll, the pause is this many times as long.
+_FAILURE_SLOWDOWN = 5
 
 Key = tuple[str, str]  # kind and the id it is about
 
@@ -50,7 +50,6 @@ class Wait:
 
 
 def parse_wait(text: str) -> Wait:
-    """Parses the value of the `X-Orbit-Wait` header."""
     document = json.loads(text)
     kind = document["kind"]
     id_field, seen_field = {"task": ("task_id", "revision"), "events": ("namespace_id", "position")}[kind]
@@ -74,7 +73,7 @@ class LongPolls:
         self._waiters: dict[Key, dict[asyncio.Event, Wait]] = {}
         self._held: Counter[str] = Counter()  # by caller
         self._poller: asyncio.Task[None] | None = None
-        self._is_failing = False  # the last poll failed
+        self._is_failing = False
         self._is_draining = False
 
     async def hold(self, wait: Wait, *, caller: str, arrived_at: float, seconds_min: float = 0) -> bool | None:
@@ -102,7 +101,7 @@ class LongPolls:
         except TimeoutError:
             return True
         finally:
-            self._held -= Counter([caller])  # removes a caller whose count reaches zero
+            self._held -= Counter([caller])
             del self._waiters[wait.key][woken]
             if not self._waiters[wait.key]:
                 del self._waiters[wait.key]
@@ -121,7 +120,6 @@ class LongPolls:
         return [subject for its_kind, subject in self._waiters if its_kind == kind]
 
     def drain(self) -> None:
-        """Wakes all waiting requests and stops accepting new waits."""
         self._is_draining = True
         self._wake(*self._waiters)
 

@@ -34,8 +34,6 @@ InLoop = Callable[[Callable[[], None]], None]  # runs a function in the event lo
 
 
 class ResponseTooLong(Exception):
-    """A view's response exceeds the node's size limit."""
-
     def __init__(self) -> None:
         super().__init__(f"more than {server_limits.RESPONSE_BYTES_MAX} bytes")
 
@@ -67,7 +65,6 @@ def run_or_stream_wsgi(application: WSGIHandler, exchange: OrbitRequest, in_loop
 def _call_application(
     application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None
 ) -> Iterator[tuple[Response, Any]]:
-    """Calls the application. Yields its response without a body, and the chunks of the body."""
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
     environ[long_polling.ENVIRON_WAIT] = wait
@@ -132,7 +129,6 @@ def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | No
 
 
 def _environ(head: Head, body: bytes) -> dict[str, Any]:
-    """The WSGI environ (PEP 3333) of a complete request; a chunked body gets its real length."""
     counts = Counter(name for name, _ in head.headers)
     server_name, server_port = head.server
     environ: dict[str, Any] = {

@@ -43,8 +43,6 @@ RERUN_RETRY_SECONDS = 0.05  # after the pool was full
 
 @dataclass(kw_only=True, eq=False)
 class HttpFront:
-    """Serves the paths that belong to this server's `roles`, such as `api` and `admin`."""
-
     api_pool: BoundedPool
     pages_pool: BoundedPool
     callers: Callers
@@ -57,7 +55,6 @@ class HttpFront:
         self._django = get_wsgi_application()
         # By key, the semaphore that limits the caller's concurrent reruns of long polls.
         self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        # By key, the rejections that wait to be sent.
         self._delayed: dict[str, dict[OrbitRequest, Response]] = {}
         self._is_api_open = True
 
@@ -116,18 +113,17 @@ class HttpFront:
         self._admit(exchange, exchange.identify(owner), Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
 
     def _admit(self, exchange: OrbitRequest, key: str, kind: Kind, work: Callable[[], None]) -> None:
-        """Runs `work` when the throttle allows it, unless the client has disconnected by then."""
         if exchange.gone:
             return
         exchange.set_caller(key)
-        is_tenant = key != exchange.head.caller.address  # With a valid token, the key is an application's ID.
+        is_tenant = key != exchange.head.caller.address
         guarded_work = partial(self._guarded, exchange, key, work)
         try:
             cancel = self.throttle.admit(key, kind, guarded_work, is_tenant=is_tenant, body_bytes=len(exchange.body))
         except PoolSaturated:
             self._refuse_as_busy(exchange, key)
         else:
-            if cancel is not None:  # The throttle has queued the work instead of running it.
+            if cancel is not None:
                 exchange.on_gone(cancel)
 
     def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
@@ -158,7 +154,7 @@ class HttpFront:
             exchange.fail(error)
             return
         response = future.result()
-        if response is None:  # The thread has streamed the response.
+        if response is None:
             exchange.end_stream()
             return
         header = response.pop_header(long_polling.HEADER)
@@ -171,8 +167,7 @@ class HttpFront:
     # -- Long polls
 
     async def _long_poll(self, exchange: OrbitRequest, key: str, response: Response, header: str | None) -> None:
-        """Holds `response` and reruns the request after each change, for as long as its view asks to wait."""
-        seconds_min = 0.0  # The first change causes a rerun at once. Later reruns are RERUN_SECONDS_MIN apart.
+        seconds_min = 0.0
         try:
             while header is not None:
                 wait = parse_wait(header)
@@ -206,7 +201,6 @@ class HttpFront:
     # -- Floods
 
     def _respond(self, exchange: OrbitRequest, key: str, response: Response) -> None:
-        """Sends the response. A 429 for a caller without a valid token is delayed, like other rejections."""
         is_anonymous = key == exchange.head.caller.address
         if response.status == HTTPStatus.TOO_MANY_REQUESTS and is_anonymous:
             self._respond_later(exchange, key, response)
@@ -246,7 +240,6 @@ class HttpFront:
                 exchange.respond(response)
 
     def close_api(self) -> None:
-        """Refuses new API requests and answers the long polls, once the drain waits for no more tasks."""
         self._is_api_open = False
         self.long_polls.drain()
 

@@ -9,7 +9,6 @@ from typing import Final
 from orbit_project.config.setting_values import Network
 
 UNKNOWN_ADDRESS: Final = "unknown"  # a trusted proxy named a client, but not by an IP address
-# Matches `[ipv6]`, `[ipv6]:port` and `ipv4:port`.
 _WITH_PORT: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](?::[0-9]{1,5})?|(?P<ipv4>[0-9.]+):[0-9]{1,5}")
 # Matches a path such as `/a/b`. No segment may be empty or begin with a dot, which excludes `//host` and `..`.
 _PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)+")

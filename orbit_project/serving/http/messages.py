@@ -22,15 +22,13 @@ class Head:
     query: str
     http_version: str
     headers: Sequence[tuple[str, str]]
-    caller: Caller  # the client's address, scheme and path prefix, as a trusted proxy may have reported them
+    caller: Caller
     server: tuple[str, int]  # the local host and port
 
     def header(self, name: str) -> str | None:
-        """The first value of `name`, or None."""
         return next((value for header_name, value in self.headers if header_name == name), None)
 
     def header_once(self, name: str) -> str | None:
-        """The value of a header that came exactly once, else None."""
         values = [value for header_name, value in self.headers if header_name == name]
         return values[0] if len(values) == 1 else None
 

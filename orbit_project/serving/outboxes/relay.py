@@ -68,8 +68,6 @@ def _base_of(config: OutboxConfig) -> Path:
 
 
 class Outbox:
-    """The outbox of one project, for one namespace."""
-
     def __init__(self, config: OutboxConfig) -> None:
         database = database_settings(config.database, base=_base_of(config))
         if config.database.engine != "sqlite":

@@ -16,8 +16,6 @@ _READ_BYTES = 1024 * _REPORT.size
 
 @dataclass
 class Receiver:
-    """The process's end of the channel."""
-
     channel: socket.socket
     _unreported: int = 0  # connections taken since the last report
 
@@ -50,12 +48,10 @@ class Receiver:
 
 @dataclass(eq=False)
 class Sender:
-    """The supervisor's end of the channel."""
-
     channel: socket.socket
     held: int = 0  # connections, as last reported
     is_ready: bool = False
-    checks_since_report: int = 0  # The supervisor counts its periodic checks here, to notice a process that hangs.
+    checks_since_report: int = 0
     # The supervisor's copies of the connections that it has sent, until the process reports that it has taken them.
     untaken: deque[socket.socket] = field(default_factory=deque)
 

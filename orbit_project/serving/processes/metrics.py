@@ -15,10 +15,9 @@ STORE_SECONDS = 2.0
 
 
 def storing(load: Load = UNLOADED) -> Loop:
-    """Returns a loop, not yet started, that copies this process's resource usage to the shared metrics."""
     read = ProcessCollector(registry=None).collect
     metrics = {family.name: _shared(family) for family in read()}
-    cpu_seconds = 0.0  # as last stored
+    cpu_seconds = 0.0
 
     def store() -> None:
         nonlocal cpu_seconds

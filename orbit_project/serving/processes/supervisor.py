@@ -60,7 +60,6 @@ class Supervisor:
     # -- Processes
 
     async def _supervise(self, number: int, metrics: str) -> None:
-        """Keeps process `number` running until the supervisor stops. `metrics` is the directory of shared metrics."""
         clock = asyncio.get_running_loop().time
         delay = 0.0
         was_ready = False
@@ -92,7 +91,7 @@ class Supervisor:
         status = await process.wait()
         asyncio.get_running_loop().remove_reader(sender.channel)
         del self._children[sender]
-        for connection in sender.close():  # the connections that the process never took
+        for connection in sender.close():
             self._dispatch(connection)
         # This removes the process's live gauges. The library expects a pid, but `process.py` names the files by number.
         mark_process_dead(number, metrics)
@@ -122,7 +121,7 @@ class Supervisor:
 
     def _reported(self, sender: Sender) -> None:
         """Reads a process's reports. A report also resumes accepting, because that process can take connections."""
-        if not sender.read_reports():  # The process has exited.
+        if not sender.read_reports():
             asyncio.get_running_loop().remove_reader(sender.channel)
         elif not self._is_accepting:
             self._accept_again()
@@ -181,7 +180,6 @@ class Supervisor:
         return True
 
     def _dispatch(self, connection: socket.socket) -> None:
-        """Hands the connection to the least loaded process that takes it, or keeps it until one does."""
         ready = [sender for sender in self._children if sender.is_ready]
         for sender in sorted(ready, key=lambda sender: sender.load):
             if sender.hand_over(connection):

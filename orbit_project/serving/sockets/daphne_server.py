@@ -74,8 +74,6 @@ class OrbitPort(tcp.Port):
 
 
 class OrbitFactory(http.HTTPFactory):
-    """Makes channels; refuses connections beyond the limit."""
-
     protocol = OrbitChannel
 
     def __init__(self, server: OrbitServer) -> None:
@@ -109,7 +107,7 @@ class OrbitServer(Server):
         self.silence_seconds = configuration.silence_timeout_ms / 1000
         self.trusted_proxies = configuration.trusted_proxies
         self.front = front
-        self.is_draining = False  # The node sets this when its graceful shutdown begins.
+        self.is_draining = False
         self.channels: set[OrbitChannel] = set()
         self.websockets: set[OrbitWebSocket] = set()
         self.exchanges: set[OrbitRequest] = set()  # complete requests without an answer; a drain waits for them
@@ -157,7 +155,6 @@ class OrbitServer(Server):
                     PromptConnection._fromConnectedSocket(connection.fileno(), connection.family, factory, reactor)
 
         LOOP.add_reader(receiver.channel, take)
-        # The first report tells the supervisor that this process is ready, and later ones that it does not hang.
         self.each_tick.append(lambda: receiver.report(self.connection_count))
         receiver.report(self.connection_count)
 
@@ -186,7 +183,6 @@ class OrbitServer(Server):
             reactor.stop()
 
     def close_connections(self) -> None:
-        """Refuse requests that are still being sent, and close idle connections and WebSockets."""
         for channel in list(self.channels):
             channel.refuse_or_close(refusals.draining())
         for websocket in list(self.websockets):
@@ -245,7 +241,6 @@ class OrbitServer(Server):
             LOOP.call_later(APPLICATION_CLOSE_SECONDS, task.cancel)
 
     def create_application(self, protocol: OrbitWebSocket, scope: dict[str, Any]) -> Inbox:
-        """Starts the application for one WebSocket and returns its inbox. Daphne calls this during the handshake."""
         inbox = Inbox(protocol)
         scope = {
             **scope,
@@ -253,7 +248,6 @@ class OrbitServer(Server):
             "root_path": "",
             "scheme": "wss" if protocol.caller.scheme == "https" else "ws",
             "client": [protocol.caller.address, 0],
-            # The application awaits this before it sends bulk data, until the peer has read most of the earlier data.
             "wait_for_reader": protocol.receipts.wait_for_reader,
         }
         task = self._applications[protocol] = LOOP.create_task(self.application(scope, inbox.get, protocol.send))
@@ -278,7 +272,6 @@ def _handshake_bytes(request: OrbitRequest) -> bytes:
 
 
 def _log_twisted_failure(event: dict[str, Any]) -> None:
-    """Forwards only the failures from Twisted's log."""
     if failure := event.get("log_failure"):
         if event.get("log_source") is tcp._reservedFD:  # It could not replace its spare file descriptor.
             telemetry.accept_failed(failure.value)

@@ -22,7 +22,7 @@ class PromptConnection(tcp.Server):
     of which releases the GIL to another thread. Here the socket is watched only if something remains unsent.
     """
 
-    _flush_is_due = False  # A call of `flush` is scheduled.
+    _flush_is_due = False
     _is_watched = False  # The reactor waits for the socket to become writable.
 
     def __init__(self, sock: Any, protocol: Any, client: Any, *more: Any) -> None:
@@ -39,13 +39,11 @@ class PromptConnection(tcp.Server):
         super().connectionLost(reason)
 
     def startWriting(self) -> None:
-        """Schedules a `flush`. Twisted calls this after it has buffered a write."""
         if not (self._flush_is_due or self._is_watched):
             self._flush_is_due = True
             LOOP.call_soon(self.flush)
 
     def stopWriting(self) -> None:
-        """Stops watching the socket, if it is watched. Twisted calls this when its buffer is empty."""
         if self._is_watched:
             self._is_watched = False
             super().stopWriting()

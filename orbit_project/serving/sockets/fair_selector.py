@@ -12,7 +12,7 @@ from collections import deque
 from orbit_project.serving.server_limits import OVERLOAD_SOCKETS_PER_TURN, SOCKETS_PER_TURN
 from tasks_app.runtime.overload import UNLOADED
 
-Ready = tuple[selectors.SelectorKey, int]  # a socket, and the events for which it is ready
+Ready = tuple[selectors.SelectorKey, int]
 _READY_PER_EXTRA_SOCKET = 64
 
 
@@ -48,7 +48,6 @@ class FairSelector(selectors.DefaultSelector):
         return self._served_in.get(key.fd, 0)
 
     def _round_robin(self, ready: list[Ready], count: int) -> list[Ready]:
-        """Picks `count` sockets, round-robin by caller, resuming where the previous call stopped."""
         queues: dict[str | int, deque[Ready]] = {caller: deque() for caller in self._waiting}
         for key, events in ready:
             caller = self.callers.get(key.fd, key.fd)

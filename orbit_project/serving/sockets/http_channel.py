@@ -54,13 +54,12 @@ class OrbitRequest(http.Request):
     def __init__(self, channel: OrbitChannel, *args: Any) -> None:
         super().__init__(channel, *args)
         self.server: OrbitServer = channel.factory.server
-        self.gone = False  # the client disconnected, so the response is discarded
+        self.gone = False
         self._owner: TokenOwner | None = None  # for the log
         self._started_at = time.monotonic()
         self._body_bytes = 0  # taken from the server's budget for uploads
         self._gone_callbacks: list[Callable[[], object]] = []
         self._response_headers: dict[str, str] = {}  # for the ids in the log
-        # The spooled body, and whether it is still being streamed.
         self._file: IO[bytes] | None = None
         self._is_file_growing = False
 
@@ -91,7 +90,6 @@ class OrbitRequest(http.Request):
             self.content.write(data)
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
-        """Passes the complete request to the router, or answers 400 if its target or headers are invalid."""
         if self.channel.is_refused:
             return
         self.method, self.clientproto = command, version
@@ -142,12 +140,10 @@ class OrbitRequest(http.Request):
             self.respond(internal)
 
     def refuse(self, refusal: Refusal) -> None:
-        """Answer a complete request without running Django."""
         telemetry.count_refusal(refusal)
         self.respond(refusal)
 
     def respond(self, response: Response) -> None:
-        """Send the response, unless the client has disconnected or was answered already."""
         if self.gone or self.finished:
             if response.file is not None:
                 response.file.close()
@@ -171,7 +167,6 @@ class OrbitRequest(http.Request):
             self.send_more()
 
     def _head_of(self, response: Response) -> bytes:
-        """Encodes the status line and the headers, with those that the server itself must set."""
         server_headers = {"Date": _http_date(int(time.time()))}
         if response.is_streamed:
             server_headers["Transfer-Encoding"] = "chunked"
@@ -194,7 +189,6 @@ class OrbitRequest(http.Request):
             self.write(chunk)
 
     def end_stream(self) -> None:
-        """Sends the rest of a streamed response. The router calls this when the thread has written all of it."""
         self._is_file_growing = False
         self.send_more()
 
@@ -352,7 +346,6 @@ class OrbitChannel(http.HTTPChannel):
         self.transport.loseWriteConnection()
 
     def refuse_or_close(self, refusal: Refusal) -> None:
-        """Refuse a request that is still being sent, or close the connection if there is none."""
         if self.is_refused or self.is_processing:
             return
         if self._head_begun:
@@ -374,7 +367,6 @@ class OrbitChannel(http.HTTPChannel):
     # -- Timeouts
 
     def check(self, now: float) -> None:
-        """Enforce the deadlines; called by the server's tick with the monotonic clock."""
         if self.is_write_paused and now - self._paused_at > server_limits.UNREAD_RESPONSE_SECONDS:
             self.transport.abortConnection()
         elif self._deadline is not None and now > self._deadline:

@@ -31,7 +31,6 @@ HOOKS: Final[Mapping[type, tuple[str, ...]]] = {
 
 
 def require_hooks(hooks: Mapping[type, tuple[str, ...]] = HOOKS) -> None:
-    """Raise ImproperlyConfigured if a class does not use one of its hooks."""
     for library_class, names in hooks.items():
         if missing := sorted(set(names) - _names_used_by(library_class)):
             raise ImproperlyConfigured(
@@ -42,7 +41,6 @@ def require_hooks(hooks: Mapping[type, tuple[str, ...]] = HOOKS) -> None:
 
 
 def _names_used_by(library_class: type) -> set[str]:
-    """Return the attribute and global names that occur in the bytecode of the class's methods."""
     members = (member for base in library_class.__mro__ for member in vars(base).values())
     # A monitoring agent may have wrapped a method, and the names are in the original's bytecode.
     methods = (inspect.unwrap(member) for member in members if inspect.isfunction(member))

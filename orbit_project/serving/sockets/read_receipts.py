@@ -15,8 +15,6 @@ FIRST_PONG_SECONDS = 2.0  # Without a first pong in this time, the peer is assum
 
 
 class ReadReceipts:
-    """The sent and the read bytes of one connection. `send_ping` sends a ping with the given payload."""
-
     def __init__(self, send_ping: Callable[[bytes], None]) -> None:
         self.sent_bytes = 0  # The connection adds each write to this.
         self._send_ping = send_ping
@@ -29,7 +27,6 @@ class ReadReceipts:
         self._waiting_since: float | None = None
 
     def is_stalled(self, now: float) -> bool:
-        """Whether bulk data has waited for too long without the peer reading anything."""
         return self._waiting_since is not None and now - self._waiting_since > limits.UNREAD_SECONDS_MAX
 
     async def wait_for_reader(self) -> None:

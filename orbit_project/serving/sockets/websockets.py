@@ -32,8 +32,6 @@ _CLOSE_REASON_BYTES_MAX = 123  # A close frame has at most 125 bytes, two of whi
 
 
 class Inbox(asyncio.Queue[dict[str, Any]]):
-    """The messages that the application has not taken yet. It resumes reading when there is room again."""
-
     def __init__(self, protocol: OrbitWebSocket) -> None:
         super().__init__()
         self._protocol = protocol

@@ -27,8 +27,6 @@ _CLOSE_CODES: Final[dict[type[Exception], CloseCode]] = {
 
 
 class EventConsumer(AsyncWebsocketConsumer):
-    """Authenticates a subscriber, and pushes events, queue depths and heartbeats to it from a task of its own."""
-
     def __init__(self, subscribers: Subscribers) -> None:
         super().__init__()
         self._subscribers = subscribers
@@ -104,7 +102,6 @@ def _next_tick(after: float, seconds: float) -> float:
 
 
 def _closing(error: Exception) -> tuple[CloseCode, str]:
-    """Returns the close code and the reason for an error, and logs the server's own failures."""
     if type(error) in _CLOSE_CODES:
         return _CLOSE_CODES[type(error)], str(error)
     if isinstance(error, PoolSaturated):

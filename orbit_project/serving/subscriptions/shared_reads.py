@@ -13,7 +13,7 @@ from tasks_app.domain.tenants.credentials import authenticate_again
 from tasks_app.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from tasks_app.limits import PAGE_LIMIT_MAX
 
-Outcomes = dict[Subscription, list[str] | Exception]  # each subscriber's messages, or the error that ends it
+Outcomes = dict[Subscription, list[str] | Exception]
 
 
 def read(group: Sequence[Subscription]) -> Outcomes:
@@ -63,7 +63,6 @@ def group_key(subscription: Subscription) -> Hashable:
 
 
 def _page_for(group: Sequence[Subscription]) -> Page:
-    """Reads from the earliest place in the group, in all queues that any of its members may see."""
     first = group[0]  # All members have the same namespace, and want the same kinds of entries.
     after = min(subscription.place.position for subscription in group)
     since = min(subscription.place.since for subscription in group)
@@ -78,4 +77,4 @@ def _page_for(group: Sequence[Subscription]) -> Page:
         return Page(reader, entries, end)
     if first.with_events:
         return Page(reader, *event_feed.read_feed(reader, after=after, limit=PAGE_LIMIT_MAX, since=since))
-    return Page(reader, entries=(), end=after)  # The group wants neither kind of entry.
+    return Page(reader, entries=(), end=after)

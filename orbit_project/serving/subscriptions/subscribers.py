@@ -76,7 +76,7 @@ class Subscribers:
             with telemetry.SUBSCRIBERS.track_inprogress():
                 yield
         finally:
-            self._counts -= Counter([application_id])  # This also removes a count that reaches 0.
+            self._counts -= Counter([application_id])
 
     async def read(self, subscription: Subscription) -> list[str]:
         """Returns the subscriber's next messages. It joins a read for its group that has not begun, or adds one."""
@@ -105,11 +105,10 @@ class Subscribers:
                 return dict.fromkeys(group, error)
 
     async def wait(self, subscription: Subscription, *, until: float) -> None:
-        """Waits for a change that the subscriber wants, a drain, or that time of the monotonic clock."""
         principal, now = subscription.principal, time.monotonic()
         position, since = subscription.place
         wait_ms = math.ceil((until - now) * 1000)
-        options = {"operations": subscription.with_operations, "since": since}  # `_changed` reads `wait.document`.
+        options = {"operations": subscription.with_operations, "since": since}
         kind = "events" if subscription.with_events else _NO_EVENTS
         wait = Wait((kind, principal.namespace_id), position, wait_ms, options)
         # A change ends the wait no sooner than at the next multiple of `READ_SECONDS_MIN`. On a busy feed, subscribers
@@ -132,7 +131,6 @@ def _changed(waits: Sequence[Wait]) -> set[Key]:
 
 
 def _has_new_statuses(key: Key, waits: Sequence[Wait]) -> bool:
-    """Whether an operation has a status that one of these waits has not seen, and that `changed` does not find."""
     kind, namespace_id = key
     position = min(wait.seen for wait in waits)
     since = min(wait.document["since"] for wait in waits)

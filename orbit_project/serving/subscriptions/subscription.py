@@ -101,7 +101,6 @@ class Subscription:
         return messages
 
     def heartbeat(self) -> str:
-        """Returns the message that tells the subscriber its current cursor."""
         return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.place, self._complete_from))
 
     def _wants(self, entry: Event | Notification) -> bool:
@@ -120,7 +119,6 @@ class Subscription:
             self.principal.require_queue(queue_id)
 
     def _changed_depths(self) -> list[str]:
-        """Returns the depth messages that differ from those last sent, and remembers them as sent."""
         before = self._sent_depths
         period = time.monotonic() // DEPTH_SECONDS
         self._sent_depths = {queue_id: _depth_message(queue_id, period) for queue_id in self.queue_ids}

@@ -1,8 +1,4 @@
-"""Admin pages of the audit log, with search and export as CSV or JSON Lines.
-
-Each entry of the log records an action, its object, and its *actor*: who performed it, such as a user of the admin
-site, a management command, or a program with a credential.
-"""
+"""Admin pages of the audit log, with search and export. An entry's *actor* is a user, command, credential or server."""
 
 from collections.abc import Iterator
 from itertools import chain
@@ -31,10 +27,7 @@ EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fiel
 
 
 class ActorKindFilter(admin.SimpleListFilter):
-    """Filters entries by the kind of their actor.
-
-    Most entries come from credentials. Those of users and commands are rare, so an index finds them quickly.
-    """
+    # Most entries come from credentials. Those of users and commands are rare, so an index finds them quickly.
 
     title = _("actor type")
     parameter_name = "actor_kind__exact"
@@ -46,28 +39,26 @@ class ActorKindFilter(admin.SimpleListFilter):
         if self.value() not in ActorKind.values:
             return queryset
         if self.value() in (ActorKind.USER, ActorKind.COMMAND):
-            mark_indexed(request)  # The list may then search the whole table, and not only a limited number of rows.
+            mark_indexed(request)
         return queryset.filter(actor_kind=self.value())
 
 
 @admin.register(AuditEntry)
 class AuditEntryAdmin(OrbitModelAdmin):
-    is_large = True  # The table grows with the number of tasks, so a list scans only a limited part of it.
+    is_large = True
     list_display = ("time", "shown_action", "shown_object", "shown_actor", "reason")
     list_select_related = ("namespace__application",)
     list_filter = (ActorKindFilter, filters.CreatedFilter)
     list_filter_submit = True
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=reason", "=request_id")
     search_help_text = _("Exact object name or ID, username, credential ID, action, reason or request ID")
-    unindexed_search = ("=actor", "=action", "=reason", "=request_id")  # the search fields that need such a scan
+    unindexed_search = ("=actor", "=action", "=reason", "=request_id")
     indexed_search_label = _("Object, or changes by users and commands")
-    # Showing `data["answer"]` needs the right to read payloads. It is the response of the external service that
-    # `lifecycle_app` calls.
+    # `data["answer"]` is the response of the external service that `lifecycle_app` calls.
     payload_members = {"data": "answer"}
     list_before_template = "orbit/audit_export.html"
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
-        """Builds Django's list, and gives each entry the `object_link` and `actor_link` that its columns show."""
         change_list = super().get_changelist_instance(request)
         entries = change_list.result_list
         objects = {(entry.object_type, entry.object_id) for entry in entries}
@@ -99,10 +90,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return _with_caption(entry.actor_link or clipped(entry.actor), entry.get_actor_kind_display())
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Adds a search by an object's name, and one by actor or action among the entries of users and commands.
-
-        Entries of users and commands have their own index, so a search finds them however old they are.
-        """
+        """Adds objects' names, and the actors and actions of users and commands, whose entries have their own index."""
         by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
         return [*super().indexed_conditions(request, term), by_people, *audit_references.about_named(request, term)]
 
@@ -116,7 +104,6 @@ class AuditEntryAdmin(OrbitModelAdmin):
             raise PermissionDenied
         if form not in export.CONTENT_TYPES:
             raise Http404
-        # `matching` yields the rows in batches.
         rows: Iterator[export.Row] = chain.from_iterable(self.matching(request, *EXPORTED_COLUMNS))
         if not operator.may(Right.READ_PAYLOAD):
             rows = ({**row, "data": with_member_hidden(row["data"], self.payload_members["data"])} for row in rows)

@@ -1,15 +1,6 @@
 """The base class of Orbit's model admins. Its pages are read-only and never count the rows of a large table.
 
-Django's add, change and delete views are disabled. Every change is an `AdminAction` (`forms/actions.py`) on one object,
-its *target*. An action takes these steps:
-
-1. `change_view` shows the object, with a button for each action that the user may perform on it.
-2. `action_view` checks the permission. On GET it shows the action's effect and its form. The form's hidden field `seen`
-   records the target's state, and `shown` records the values in the form.
-3. On POST, `_act` compares `seen` with the target's present state. If they differ, the form is *stale*, and is shown
-   again with the user's edits. Otherwise the action runs, and `report` shows its outcome.
-
-An `Operator` is the user with their rights and tenants.
+Django's add, change and delete views are disabled. `action_view` shows and runs the actions that replace them.
 """
 
 import base64
@@ -57,8 +48,7 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
-# The related rows that a list must load for each of these columns. For example, a queue is shown with the names of its
-# namespace and application.
+# The related rows that a list must load for each of these columns.
 _RELATED: Final = {
     "application": "application",
     "namespace": "namespace__application",
@@ -77,18 +67,14 @@ def _keeping_list(request: HttpRequest, address: str) -> str:
 
 def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
     """Returns a credentials file as a data URL, so that saving it needs no second request for the secret."""
-    # `orbit.api_root` is the path of the HTTP API, with the prefix under which the site is served.
+    # `orbit.api_root` includes the prefix under which the site is served.
     url = request.build_absolute_uri(request.META["orbit.api_root"]).rstrip("/")
     text = json.dumps({"url": url, **document}, ensure_ascii=False, indent=2)
     return f"data:application/json;base64,{base64.b64encode(text.encode()).decode()}"
 
 
 class OrbitModelAdmin(SearchMixin, ModelAdmin):
-    """A read-only model admin that shows only the rows of the user's tenants.
-
-    An object's page has a *panel*, which is a summary above its raw fields, and a button for each of the
-    `object_actions` that applies. Subclasses add pages of their own in `routes`.
-    """
+    """A read-only model admin that shows only the rows of the user's tenants."""
 
     list_per_page = 50
     show_full_result_count = False
@@ -109,11 +95,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     change_form_outer_before_template = "orbit/panel.html"
 
     object_actions: ClassVar[Sequence[AdminAction]] = ()
-    panel_template: str | None = None  # the summary at the top of an object's page
+    panel_template: str | None = None
     evidence_template: str | None = None  # shown next to an action's form; defaults to the panel
 
     def __init__(self, model: type[models.Model], admin_site: admin.AdminSite) -> None:
-        apply_labels(model)  # This gives the model and its fields the names that the admin site shows.
+        apply_labels(model)
         super().__init__(model, admin_site)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -124,7 +110,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         row = super().get_object(request, object_id, from_field)
         if row is None:
             return None
-        keep_last_day_in_utc(row)  # Converting a time on the last day of year 9999 to a time zone could overflow.
+        keep_last_day_in_utc(row)
         if self.payload_members and not operator_of_request(request).may(Right.READ_PAYLOAD):
             for column, member in self.payload_members.items():
                 setattr(row, column, with_member_hidden(getattr(row, column), member))
@@ -157,20 +143,17 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         request.GET = query  # type: ignore[assignment]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[KeysetChangeList]:
-        """Returns the class that builds the list. Within `change_list`, it is the one that loads no page."""
         return UnpagedChangeList if _UNPAGED in vars(request) else KeysetChangeList
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
-        """Leaves out the namespace column if the user sees only one namespace, unless it is the first column."""
         first, *others = self.list_display
         return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
-        """Allows sorting by no column, because lists are paged in the order of `keyset`."""
+        """Allows no sorting, because lists are paged in the order of `keyset`."""
         return ()
 
     def get_list_select_related(self, request: HttpRequest) -> Any:
-        """Returns the related rows to load for a list: those that the subclass names, or else those of its columns."""
         return self.list_select_related or [_RELATED[name] for name in self.list_display if name in _RELATED]
 
     def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
@@ -181,10 +164,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return column not in self.hidden_fields and super().lookup_allowed(lookup, value, request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
-        """Returns the rows that a list goes through when no index answers its filters (see `lists/paging.py`).
-
-        `rows` are all those that the user may see.
-        """
+        """Returns the rows that a list scans when no index answers its filters. `rows` are those the user may see."""
         if not self.is_large:
             return Scanned(rows)
         # A scan stops after `SCANNED_ROWS_MAX` rows. If only the user's rows counted, a scan for a small tenant could
@@ -226,7 +206,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return [field.name for field in self.model._meta.fields if field.name not in hidden]
 
     def get_fieldsets(self, request: HttpRequest, obj: models.Model | None = None) -> Any:
-        """Groups the fields. If a panel summarizes the object, all of them start collapsed."""
         # The theme links to each related object and shows its name, which for a credential is the start of its token.
         relations = [(field.name, field.related_model) for field in self.opts.fields if field.related_model]
         closed = {name for name, model in relations if not may_view(request, model)}
@@ -273,12 +252,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def _object_action_buttons(
         self, request: HttpRequest, operator: Operator, target: Any
     ) -> list[tuple[AdminAction, str, ActionForm | None]]:
-        """Returns the action, its URL and the form to post, if any, for each button on the target's page."""
         buttons = []
         for action in self.object_actions:
             if action.is_allowed_for(operator) and action.applies_to(target):
                 address = _keeping_list(request, self.action_address(target, action))
-                # A button without a confirmation page posts the action's form itself.
                 form = self._fresh_form(request, action, target) if action.is_at_once else None
                 buttons.append((action, address, form))
         return buttons
@@ -348,7 +325,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return self._action_page(request, admin_action, form)
 
     def build_form(self, request: HttpRequest, action: AdminAction, **arguments: Any) -> ActionForm:
-        """Creates the form of an object's action. Override it for a form that depends on the user."""
+        """Override this for a form that depends on the user."""
         return action.form(**arguments)
 
     def _fresh_form(self, request: HttpRequest, action: AdminAction, target: Any) -> ActionForm:
@@ -391,7 +368,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return redirect(back)
 
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
-        """Shows the form again, with the operator's edits, if the object changed after the form was rendered."""
         messages.warning(request, action.stale_message(form.cleaned_data["seen"], current))
         fresh = self._fresh_form(request, action, current)
         merged = self.build_form(
@@ -401,7 +377,6 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return self._action_page(request, action, merged)
 
     def _action_page(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
-        """Renders an action's form, next to a summary of its target."""
         target = form.target
         context = {
             "target": target,

@@ -13,11 +13,7 @@ from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
 
 class CreateForm(ActionForm):
-    """The form of a create action.
-
-    The base class's constructor calls the hook `prepare()`, in which a subclass can use `self.request` to offer only
-    the operator's own tenants. So `request` is set first.
-    """
+    """Sets `request` before `prepare()` runs, so that a subclass can offer only the operator's own tenants."""
 
     def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
         self.request = request
@@ -44,7 +40,7 @@ class CreatingAdmin(OrbitModelAdmin):
         admin_action = next((candidate for candidate in self.create_actions if candidate.name == action), None)
         if admin_action is None:
             raise Http404
-        self.authorize(request)  # This requires the permission to view the model.
+        self.authorize(request)
         if not admin_action.is_allowed_for(operator_of_request(request)):
             raise PermissionDenied
         form_class: Any = admin_action.form
@@ -66,10 +62,8 @@ class CreatingAdmin(OrbitModelAdmin):
         except OrbitError as error:
             form.add_domain_error(error)
             return self._create_page(request, action, form)
-        # Show the outcome's message or secret, and lead to the page that the action names, or else to the list.
         return self.report(request, action, outcome, outcome.address or self.address("changelist"))
 
     def _create_page(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
         back = self.address("changelist")
-        # The template shows the form only if the action `fits` its target. Without a target, it always does.
         return self.render(request, action.template, action.title, action=action, form=form, fits=True, back=back)

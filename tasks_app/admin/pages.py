@@ -1,9 +1,4 @@
-"""The read-only admin pages of the smaller tables.
-
-`OrbitModelAdmin` adds options to Django's. `tenant_path` is the lookup for a row's namespace or application, which
-decides who sees the row. `payload_fields` are shown only to users who may read payloads. `panel` returns the context of
-`panel_template`, the summary at the top of an object's page.
-"""
+"""The read-only admin pages of the smaller tables."""
 
 from typing import Any
 
@@ -31,8 +26,6 @@ _NODE_TONES = {"STARTING": "info", "SERVING": "success", "DRAINING": "warning", 
 
 @admin.register(models.CredentialQueue)
 class CredentialQueueAdmin(OrbitModelAdmin):
-    """Lists the queues to which credentials are limited."""
-
     tenant_path = "credential__namespace_id"
     list_display = ("credential_name", "queue")
     list_select_related = ("credential", "queue__namespace__application")
@@ -58,7 +51,6 @@ class ResourceKeyAdmin(OrbitModelAdmin):
     panel_template = "orbit/resource_key.html"
 
     def panel(self, target: models.ResourceKey, operator: Operator) -> dict[str, Any]:
-        """Returns the first tasks that have one of the key's permits, each with its call, and the number of all."""
         holders = models.Task.objects.filter(resource=target, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
         with_payloads = calls.with_payload_start(holders, may_read=operator.may(Right.READ_PAYLOAD))
         first_holders = with_payloads.select_related("queue", "handler")[:HOLDERS_SHOWN_MAX]
@@ -67,15 +59,11 @@ class ResourceKeyAdmin(OrbitModelAdmin):
 
 @admin.register(models.EventHead)
 class EventHeadAdmin(OrbitModelAdmin):
-    """Lists the latest position of each namespace's event feed."""
-
     list_display = ("namespace", "position")
 
 
 @admin.register(models.PlanVersion)
 class PlanVersionAdmin(OrbitModelAdmin):
-    """Lists the stored definitions of plans. A plan submits a task on a schedule."""
-
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "version", "created_at")
     payload_fields = ("definition",)
@@ -83,8 +71,6 @@ class PlanVersionAdmin(OrbitModelAdmin):
 
 @admin.register(models.PlanFiring)
 class PlanFiringAdmin(OrbitModelAdmin):
-    """Lists the runs of plans: what happened at each scheduled time."""
-
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "fire_time", "shown_status", "version", "task_id")
     list_filter = ("status",)
@@ -101,8 +87,6 @@ class UnresponsiveNodeFilter(filters.UnresponsiveFilter):
 
 @admin.register(models.Node)
 class NodeAdmin(OrbitModelAdmin):
-    """Lists Orbit's servers, which belong to no tenant."""
-
     tenant_path = NO_TENANT
     list_display = ("node_id", "status", "last_sign", "roles", "version", "connections", "started")
     list_filter = (UnresponsiveNodeFilter,)
@@ -110,7 +94,6 @@ class NodeAdmin(OrbitModelAdmin):
     started = columns.time_column("started_at", _("started at"))
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[models.Node]:
-        # This gives each row `now_us`, the database's time, which `status` and `last_sign` use.
         return filters.annotate_now(super().get_queryset(request))
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
@@ -119,7 +102,6 @@ class NodeAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Status"))
     def status(self, node: Any) -> str:
-        """Renders the server's state. An overdue heartbeat overrides it, because a crash leaves it unchanged."""
         is_overdue = node.now_us - from_datetime(node.heartbeat_at) > SILENT_NODE_SECONDS * US_PER_SECOND
         if is_overdue and node.state != models.NodeState.STOPPED:
             return columns.badge("danger", _("Unresponsive"))
@@ -133,7 +115,5 @@ class NodeAdmin(OrbitModelAdmin):
 
 @admin.register(models.OperatorTenant)
 class OperatorTenantAdmin(OrbitModelAdmin):
-    """Lists the applications to which users are restricted."""
-
     tenant_path = "application_id"
     list_display = ("user_id", "application")

@@ -15,7 +15,6 @@ register = template.Library()
 
 
 def may_view(request: HttpRequest, model: type[Model]) -> bool:
-    """Returns whether the model has pages that the user may open."""
     return admin.site.is_registered(model) and admin.site.get_model_admin(model).has_view_permission(request)
 
 

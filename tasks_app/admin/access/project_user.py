@@ -1,8 +1,4 @@
-"""The `request.user` of a request that a trusted Django project has signed.
-
-The project has authenticated its own user, who has no account in Orbit. `operator` has the name, the role and the
-rights that follow from the signed request.
-"""
+"""The `request.user` of a request that a trusted Django project has signed."""
 
 from dataclasses import dataclass
 

@@ -1,8 +1,4 @@
-"""Restricts admin pages to the applications that an operator is assigned to.
-
-A *tenant* is an application, with its namespaces. Each model admin has a `tenant_path`, which is the lookup from its
-rows to their namespace's or application's ID.
-"""
+"""Restricts admin pages to the applications that an operator is assigned to."""
 
 from typing import Any, Final
 
@@ -23,7 +19,7 @@ _CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
     """Returns the applications that the user is restricted to, or None for all. Cached on the request."""
     user: object = request.user
-    if isinstance(user, ProjectUser):  # A user of a trusted Django project, who has no account in Orbit.
+    if isinstance(user, ProjectUser):
         return user.operator.application_ids
     if not hasattr(request, _CACHE_ATTRIBUTE):
         user_id = getattr(user, "pk", None)
@@ -39,7 +35,6 @@ def namespace_ids(request: HttpRequest) -> list[str]:
 
 
 def has_one_namespace(request: HttpRequest) -> bool:
-    """Returns whether the user sees a single namespace, which lists then need not name. Cached on the request."""
     if "orbit_has_one_namespace" not in vars(request):
         vars(request)["orbit_has_one_namespace"] = len(namespace_ids(request)) == 1
     return bool(vars(request)["orbit_has_one_namespace"])

@@ -1,8 +1,4 @@
-"""Builds the throughput and queue wait charts. `orbit/charts.html` and `charts.js` display them.
-
-An `Overview` covers a period in intervals of `period.span_seconds`. Its `points` pair each interval's start with its
-`Figures`: the counts of task events, and a histogram of how long tasks waited in their queue.
-"""
+"""Builds the throughput and queue wait charts. `orbit/charts.html` and `charts.js` display them."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -73,7 +69,7 @@ def charts(found: Overview) -> dict[str, Any]:
             for at, figures in reversed(found.points)
         ],
         "until": to_datetime(last_start + found.period.span_seconds * US_PER_SECOND),
-        "is_empty": not any(found.total.now.numbers),  # All counts for the whole period are zero.
+        "is_empty": not any(found.total.now.numbers),
     }
 
 
@@ -116,10 +112,7 @@ def _wait_chart(overview: Overview) -> dict[str, Any]:
 
 
 def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
-    """Returns the ticks from the last one below the shortest wait to the first that reaches the longest.
-
-    The range is widened to at least `_WAIT_TICKS_MIN` ticks.
-    """
+    """Returns the ticks from the last one below the shortest wait to the first that reaches the longest."""
     shortest, longest = min(waits, default=0), max(waits, default=0)
     ticks_below_shortest = sum(value < shortest for value, _label in _WAIT_TICKS)
     ticks_below_longest = sum(value < longest for value, _label in _WAIT_TICKS)

@@ -1,8 +1,6 @@
 """Builds the dashboard's checklist, which leads from an empty installation to its first task.
 
-The steps are to add an application, a namespace, a queue and a credential, to start a worker, and to submit a task. No
-progress is stored: whether a step is done follows from the objects that exist. The list disappears once a task has
-started or ended.
+No progress is stored: whether a step is done follows from the objects that exist.
 """
 
 import json
@@ -57,7 +55,7 @@ class Step:
     subject: str = ""  # the name of the object that completed the step
     code: tuple[str, ...] = ()  # snippets to copy
     has_form: bool = True
-    is_next: bool = False  # It is the first step that is not done.
+    is_next: bool = False
 
 
 def steps(request: HttpRequest) -> list[Step]:
@@ -71,7 +69,6 @@ def steps(request: HttpRequest) -> list[Step]:
 
 
 def _steps_of(operator: Operator) -> list[Step]:
-    """Returns all steps, each with whether it is done and with a link to its form."""
     is_restricted = operator.application_ids is not None
     application, namespace, queue = _being_set_up(operator)
     credentials = _worker_credentials(queue)
@@ -80,7 +77,6 @@ def _steps_of(operator: Operator) -> list[Step]:
     def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
         """Returns the URL of a prefilled form that creates an object, or None if the operator may not use it."""
         may_use = operator.may(right) and f"tasks_app.view_{model}" in operator.rights
-        # An operator who is restricted to some applications gets no link to add an application or a namespace.
         if not may_use or (right is Right.CREATE_TENANTS and is_restricted):
             return None
         query = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
@@ -123,7 +119,7 @@ def _steps_of(operator: Operator) -> list[Step]:
         Step(
             _("Start a worker"),
             _("The program that takes tasks from the queue and runs them."),
-            is_done=credentials.exclude(last_used_at=None).exists(),  # A worker's credential has been used.
+            is_done=credentials.exclude(last_used_at=None).exists(),
             is_possible=has_credential,
             code=() if queue is None else (_worker_program(queue), _worker_command()),
             has_form=False,
@@ -150,16 +146,14 @@ def _belongs_to_project(namespace: Namespace) -> bool:
     Its workers lack the example's handler, and the form cannot submit its Celery tasks.
     """
     celery_handlers = Handler.objects.filter(namespace=namespace, handler_version=celery_calls.VERSION)
-    # Only a Django project has a derived credential, which it computes from its own secret. Only a Celery project has
-    # handlers with Celery's version.
+    # Only a Django project has a derived credential, which it computes from its own secret.
     return derived_credentials(namespace.pk).exists() or celery_handlers.exists()
 
 
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
-    """Returns the application, namespace and queue that the steps refer to. Those that are still missing are None.
+    """Returns the objects that the steps refer to. Those that are still missing are None.
 
-    If a queue has unfinished tasks, the steps are about that queue. Otherwise they continue from the object that was
-    added last. For example, if that is a namespace, the result is its application, the namespace, and no queue.
+    The steps are about a queue with unfinished tasks, or else continue from the object that was added last.
     """
     application_ids = operator.application_ids
     application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", application_ids).first()
@@ -193,8 +187,7 @@ def is_new(operator: Operator) -> bool:
     # A scheduled task with an attempt has started before, and now waits to run again.
     if total and tasks.filter(state=TaskState.SCHEDULED, attempts__gt=0).exists():
         return False
-    # If there is no task at all, retention may have deleted earlier ones. An event feed with a position above 0 shows
-    # that its namespace has had tasks.
+    # Retention may have deleted every task, but the event feed's position still shows that there were some.
     namespace_ids = {namespace_id for _queue_id, namespace_id, _count in queues}
     return total > 0 or not EventHead.objects.filter(namespace_id__in=namespace_ids, position__gt=0).exists()
 
@@ -204,7 +197,6 @@ def _queues_of(operator: Operator) -> QuerySet[Queue]:
 
 
 def _worker_credentials(queue: Queue | None) -> QuerySet[Credential]:
-    """The valid credentials with which a worker can take tasks from the queue."""
     if queue is None:
         return Credential.objects.none()
     return Credential.objects.filter(

@@ -1,11 +1,6 @@
-"""Builds the dashboard, and the checks in its "Needs attention" list.
+"""Builds the dashboard and its tiles. Other apps add their own with `add_tile`.
 
-Each check, such as "Dead letters", is a *tile*. `add_tile` registers one, and other apps add their own. `dashboard`
-runs the tiles that the user may see, and lists each as a problem or as passed. The badges in the menu show some of the
-same counts on every page, so the results are cached for a moment.
-
-A tile's `find` takes `Tenants`: the IDs of the applications that the user may see, or None for all. It returns an
-`AttentionSummary`, which the templates call a *need*.
+The menu's badges show some of the same counts on every page, so the results are cached for a moment.
 """
 
 import time
@@ -160,12 +155,10 @@ def _concerns(request: HttpRequest, tile: Tile) -> bool:
 
 
 def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
-    """Returns the template context of a tile. `need` is what its `find` has returned."""
-
     def age(at_us: int | None) -> str:
         return "" if at_us is None else relative_time(to_datetime(at_us), now_us)
 
-    # `latest` has the times of the most recent items. A single item is shown only as the oldest.
+    # A single item is shown only as the oldest.
     newest_at = need.latest[-1] if need.latest and need.count > 1 else None
     return {
         "name": tile.name,
@@ -209,18 +202,13 @@ def clear_attention_cache() -> None:
 
 
 def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
-    """Returns what the named tile finds in the user's applications. The result is cached for `CACHE_SECONDS`."""
     return cached_for_tenants(name, _tiles[name].find, request)
 
 
 def cached_for_tenants(name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
-    """Returns `find(tenants)` for the user's applications, and caches it under `name` for `CACHE_SECONDS`.
-
-    All results are cached under one key, so that `clear_attention_cache` can remove them together.
-    """
+    """Caches `find(tenants)`. All results share one key, so that `clear_attention_cache` can remove them together."""
     tenants = application_ids(request)
-    # (name, tenants) -> (when the result was found, the result). Each write restarts the expiry of the whole
-    # dictionary, so every result needs its own time to show whether it is too old.
+    # Each write restarts the expiry of the whole dictionary, so every result is stored with its own time.
     cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}
     found_at, result = cached.get((name, tenants), (0.0, None))
     if result is None or time.monotonic() - found_at > CACHE_SECONDS:

@@ -1,9 +1,4 @@
-"""The dashboard's figures: totals, charts, and a breakdown by application, queue or handler.
-
-`Figures` are the event counts and queue waits of one period. A `ReportLine` belongs to one application, queue or
-handler, whose ID or name is its `identity`. It has the figures of the selected period (`now`) and of the same period a
-week earlier (`before`).
-"""
+"""The dashboard's figures: totals, charts, and a breakdown by application, queue or handler."""
 
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -54,7 +49,7 @@ class Selection:
 
 @dataclass(frozen=True)
 class Stat:
-    """One of the large numbers above the charts. `address` is its link, if it has one."""
+    """One of the large numbers above the charts."""
 
     label: StrOrPromise
     value: str
@@ -87,7 +82,6 @@ def overview(request: HttpRequest) -> dict[str, Any]:
 
 
 def _selection(request: HttpRequest) -> Selection:
-    """Reads the query string. A missing or invalid value means the last hour, by application, without a scope."""
     query = request.GET
     period = next((known for known in throughput.PERIODS if known.name == query.get("period")), throughput.PERIODS[0])
     by = query["by"] if query.get("by") in GROUPS else "application"
@@ -99,11 +93,7 @@ def _selection(request: HttpRequest) -> Selection:
 
 
 def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
-    """Returns the numbers of running, retrying and unfinished tasks.
-
-    Each queue's row has counters of its running and unfinished tasks. No counter exists for retrying tasks, so those
-    are counted in an index.
-    """
+    """Reads the queues' counters. Retrying tasks have no counter, so they are counted in an index."""
     queues = filter_by_tenant(request, Queue.objects.all(), "application_id")
     if selection.application_id:
         queues = queues.filter(application_id=selection.application_id)
@@ -113,10 +103,7 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
     retrying = queue_waits.count_retrying(list(queues.filter(unfinished__gt=0).values_list("pk", flat=True)))
 
     def address(question: str) -> str:
-        """Links to the tasks that a figure counts, or returns "" if one application is selected.
-
-        The task list has no application filter, and would show more tasks than the figure counts.
-        """
+        """Returns "" for an application, because the task list cannot filter by one and would show too many tasks."""
         # `question` is the task list's "Condition" filter. Its value "held" means running or reserved.
         return "" if selection.application_id else _tasks_address(selection, question=question)
 
@@ -128,8 +115,6 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
 
 
 def _period_stats(selection: Selection, total: ReportLine) -> list[Stat]:
-    """Returns the numbers of submitted, succeeded and failed tasks, and the queue wait, in the selected period."""
-
     def count(event: EventType, note: StrOrPromise) -> Stat:
         return Stat(COUNTS[event], f"{total.now.count_of(event):,}", note)
 
@@ -139,7 +124,6 @@ def _period_stats(selection: Selection, total: ReportLine) -> list[Stat]:
 
     period = PERIODS[selection.period.name]
     rate = failure_rate(total.now)
-    # `waited_ms(n)` is the nth percentile of the time that tasks waited in their queue.
     median = _("Median: %(wait)s") % {"wait": wait_text(total.now.waited_ms(50))}
     return [
         compared(EventType.ACCEPTED),
@@ -173,7 +157,6 @@ def _change(line: ReportLine, event: EventType) -> str:
 
 
 def _breakdown(selection: Selection, lines: list[ReportLine], page_number: str | None) -> dict[str, Any]:
-    """Returns the context of one page of the table that has a row for each application, queue or handler."""
     page = Paginator(lines, ROWS_PER_PAGE).get_page(page_number)
     full_names = {}
     if selection.by == "queue":  # queues of different namespaces often have the same name
@@ -202,7 +185,6 @@ def _breakdown(selection: Selection, lines: list[ReportLine], page_number: str |
 
 
 def _drill_down_address(selection: Selection, line: ReportLine) -> str:
-    """An application links to its queues, a queue to its handlers, and a handler to its tasks."""
     if selection.by == "application":
         return selection.address(by="queue", application=line.identity, queue=None)
     if selection.by == "queue":

@@ -1,10 +1,7 @@
 """The dashboard's report on the size of the database, and on whether retention keeps up.
 
-Both are measured when the page is viewed (docs/internals/decisions/retention.md).
-
-`Tenants` are the IDs of the applications that a user may see, or None for all. Retention runs only in a server
-with the maintenance role. Such a server periodically stores its measurements as an *observation*, so a recent
-observation shows that one is running.
+Both are measured when the page is viewed (docs/internals/decisions/retention.md). Retention runs only in a server with
+the maintenance role, which periodically stores an *observation*. A recent one shows that such a server is running.
 """
 
 import logging
@@ -35,7 +32,7 @@ class Report:
     def is_maintained(self) -> bool:
         """Returns whether a server has run maintenance recently.
 
-        If none has, `orbit/space.html` advises starting one. This is not cached, so that the advice then ends at once.
+        This is not cached, so that the page's advice to start a server ends as soon as one runs maintenance.
         """
         observed = observation.latest()
         return observed is not None and observed.taken_at > seconds_ago(UNMAINTAINED_SECONDS)

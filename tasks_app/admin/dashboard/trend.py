@@ -1,8 +1,4 @@
-"""Decides whether failures and queue waits are getting better or worse, for the dashboard.
-
-`Figures` are the event counts and queue waits of one window of time. `waited_ms(95)` is the 95th percentile of the
-waits, or None if no task started.
-"""
+"""Decides whether failures and queue waits are getting better or worse, for the dashboard."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -59,8 +55,7 @@ def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tupl
     ages = [max(0, now_us - at) / MINUTE_US for at in times]
 
     def between(start: float, end: float) -> Count:
-        # The list may have been cut off. If even its oldest time is newer than the window's far end, some of the
-        # missing times may belong to this window.
+        # If the list was cut off before the window's far end, some of the missing times may belong to this window.
         may_have_more = len(ages) >= AGED_MAX and max(ages) < end
         return Count(sum(start <= age < end for age in ages), may_have_more)
 

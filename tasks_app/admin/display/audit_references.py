@@ -25,7 +25,7 @@ _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     # Deleting a plan frees its name, which is then kept in `deleted_name`.
     "plan": ("tasks_app.Plan", Coalesce("deleted_name", "name")),
     "queue": ("tasks_app.Queue", "name"),
-    "task": ("tasks_app.Task", "handler__handler"),  # A task is named after its handler.
+    "task": ("tasks_app.Task", "handler__handler"),
     "webhook": ("tasks_app.Webhook", "name"),
     "worker_session": ("workers_app.WorkerSession", "worker_name"),
 }

@@ -1,8 +1,5 @@
 """Shows a task in a list as a call, such as `send_receipt(order=4711)`.
 
-Lists read only the start of each payload, which `payload_start` selects and the functions here take as `start`. A
-longer payload is *cut*. What remains is not valid JSON, so `start` is split into tokens instead of parsed.
-
 A Celery caller can hide a task's arguments by describing them in the message's headers `argsrepr` and `kwargsrepr`.
 Those descriptions are shown in that case, and also if the arguments are not JSON. Such a message is read whole.
 """
@@ -38,11 +35,7 @@ _CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}  # the members of a call, a
 
 
 def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expression:
-    """Returns the SQL expression for the start of a task's payload.
-
-    Its value is empty if the user may not read payloads, or if the task is sensitive. If `among` is given, the value is
-    also empty for the tasks whose IDs are not in it.
-    """
+    """Returns SQL for the start of a payload. It is empty for a sensitive task, or one that is not `among` the IDs."""
     if not may_read:
         return Value("")
     # The column `is_sensitive` is never false: it is NULL for a task that is not sensitive.
@@ -52,8 +45,7 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
     start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
     is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))  # Every Celery handler has this version.
     # A Celery message with hidden or encoded arguments is read whole, because its call comes from its headers.
-    # Only the start is needed if the message begins with JSON arguments and contains SHOWN_MARK, a text that the sender
-    # adds if nothing is hidden.
+    # The sender adds SHOWN_MARK if nothing is hidden.
     is_plain = Q(payload__startswith='{"args":', payload__contains=SHOWN_MARK)
     of_celery = Case(When(is_plain, then=start), default="payload", output_field=TextField())
     return Case(
@@ -75,10 +67,7 @@ def with_calls(tasks: Iterable[Any]) -> list[tuple[Task, SafeString]]:
 
 
 def call(handler: str, start: str) -> SafeString:
-    """Renders `handler(arguments)`.
-
-    If the payload is hidden, it renders only the handler, because `()` would claim that there are no arguments.
-    """
+    """Renders `handler(arguments)`. A hidden payload gets no `()`, which would claim that there are no arguments."""
     if not start:
         return format_html("{}", handler)
     return format_html('{}<span class="orbit-arguments">({})</span>', handler, arguments_text(start))
@@ -95,7 +84,6 @@ def arguments_text(start: str) -> str:
         return shortened(", ".join(described), SHOWN_CHARACTERS_MAX)
     start = start[: READ_CHARACTERS_MAX + 1]
     is_cut = len(start) > READ_CHARACTERS_MAX
-    # `unmarked` replaces the wrappers around values that JSON lacks, such as UUIDs, with the values.
     tokens = unmarked(TOKEN.findall(start))
     if tokens[:1] == ["{"]:  # An object has named arguments. Any other payload is one argument, and null is none.
         arguments, is_cut = _arguments(_members(tokens), is_cut=is_cut)
@@ -116,21 +104,18 @@ def chosen_key(key: str | None) -> str | None:
 def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:
     """Returns the ID that Celery gave a task, or None if it is not a Celery task.
 
-    The ID is both in the payload and in the idempotency key, and either may be missing. A replay has no key, and a task
-    whose payload was erased has only the key.
+    Both the payload and the idempotency key have the ID, but a replay has no key, and a payload may have been erased.
     """
     if handler.handler_version != VERSION:
         return None
     celery = celery_call(payload)
-    # The generated key of a Celery task begins with a label, which is its Celery ID.
     return celery.id if celery else label_of(key or "")
 
 
 def _described(text: str, brackets: tuple[str, ...]) -> Iterator[str]:
     """Splits Celery's `argsrepr` or `kwargsrepr` into arguments, so that `{'to': 'ann'}` gives `to='ann'`.
 
-    A caller can set these headers to any text. The text is therefore split only if its first and last character are one
-    of the pairs in `brackets`. Other text is shown as one piece.
+    A caller can set these headers to any text, so text that is not enclosed in a pair of `brackets` stays in one piece.
     """
     is_split = text[:1] + text[-1:] in brackets
     items = _items(_REPR_TOKEN.findall(text[:READ_CHARACTERS_MAX])) if is_split else [[text]]
@@ -184,7 +169,6 @@ def _items(tokens: list[str]) -> Iterator[list[str]]:
 
 
 def _value(tokens: list[str]) -> str:
-    """Returns the tokens of one JSON value as short, readable text."""
     return shortened(_readable("".join(_SPACED.get(piece, piece) for piece in tokens)), VALUE_CHARACTERS_MAX)
 
 
@@ -194,7 +178,6 @@ def _readable(text: str) -> str:
 
 
 def _visible(text: str) -> str:
-    """Replaces each character that is not printable with its Python escape."""
     if text.isprintable():
         return text
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

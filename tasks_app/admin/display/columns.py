@@ -51,7 +51,6 @@ def relative_time(at: datetime | None, now_us: int | None = None) -> str:
 
 
 def exact_time(at: datetime) -> str:
-    """Formats a time in the site's time zone, with that zone's abbreviation."""
     return f"{at if at >= _LAST_DAY else timezone.localtime(at):%Y-%m-%d %H:%M:%S %Z}"
 
 

@@ -26,7 +26,7 @@ def escape_controls(text: str) -> str:
 def escape_page(html: str) -> str:
     """Escapes everything but form fields, whose values must be submitted unchanged."""
     parts = _FORM_FIELD.split(html)
-    # The pattern has a group, so `split` keeps the form fields. They are at the odd positions.
+    # `split` keeps the form fields, at the odd positions.
     parts[::2] = [escape_controls(between_fields) for between_fields in parts[::2]]
     return "".join(parts)
 

@@ -1,7 +1,7 @@
 """Translates domain errors into the user's language.
 
-Domain errors are in English, like the API. The messages that operators are likely to see are listed below and
-translated. Any other error is shown as the translated default message of its class, followed by the English message.
+Domain errors are in English, like the API. Those that operators are likely to see are listed here. Any other is shown
+as the translated default message of its class, followed by the English message.
 """
 
 import re
@@ -98,7 +98,6 @@ _PATTERNS: Final = {
 
 
 def explain(error: OrbitError) -> str:
-    """Returns the message to show to an operator whose action was rejected."""
     sentence = translate(error.message)
     summary = gettext(error.default_message)
     is_message_translated = sentence != error.message
@@ -120,11 +119,7 @@ def translate(message: str) -> str:
 
 
 def _shown(name: str, part: str) -> str:
-    """Returns the text for the placeholder `name`, which has matched `part` of a message.
-
-    Only a fault in JSON and a task state are translated. If a state's label has no translation, as in English, the
-    API's name, such as FAILED, is kept.
-    """
+    """Translates a placeholder's text if it is a JSON fault or a task state. In English, a state keeps its API name."""
     if name == "fault" and part in _JSON_FAULTS:
         return gettext(part)
     if name != "state" or part not in TaskState.values:

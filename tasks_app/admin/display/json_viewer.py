@@ -14,8 +14,7 @@ from django.utils.safestring import SafeString, mark_safe
 
 SHOWN_CHARACTERS_MAX: Final = 20_000
 HIDDEN: Final = "***"
-# Matches one JSON token: a string, a punctuation mark, or a number or keyword. A string may also end where the text
-# ends, because the last string of a shortened document has no closing quote.
+# Matches one JSON token. The last string of a cut document has no closing quote.
 TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*(?:"|\\?\Z)|[{}\[\],:]|[^\s{}\[\],:"]+')
 _INDENT: Final = "  "
 
@@ -42,15 +41,13 @@ def excerpt(text: str | None, characters: int, address: str) -> Excerpt | None:
 
 
 def pretty_print(text: str) -> str:
-    """Return the same tokens with one member per line."""
     parts: list[str] = []
     depth = 0
     # The empty strings give the first token a predecessor, and the last one a successor.
     for previous, piece in pairwise(["", *TOKEN.findall(text), ""]):
         has_opened, closes = previous in ("{", "["), piece in ("}", "]")
         depth += has_opened - closes
-        # A line begins after a comma, after an opening bracket and before a closing one. If a closing bracket directly
-        # follows an opening one, the empty object or array stays on one line.
+        # An empty object or array stays on one line.
         if previous == "," or has_opened != closes:
             parts.append("\n" + _INDENT * depth)
         parts.append(": " if piece == ":" else piece)
@@ -58,12 +55,10 @@ def pretty_print(text: str) -> str:
 
 
 def compact(text: str) -> str:
-    """Return the same tokens without any whitespace between them."""
     return "".join(TOKEN.findall(text))
 
 
 def highlighted(text: str) -> SafeString:
-    """Return the indented text as HTML with syntax highlighting."""
     return mark_safe(TOKEN.sub(_colored, pretty_print(text)))  # noqa: S308 - everything but whitespace is escaped
 
 

@@ -1,8 +1,7 @@
 """Builds and reads the URLs of fairness keys.
 
-A fairness key has a row only while it has settings or state of its own, so it usually has no primary key. Its ID on the
-admin site therefore consists of its queue and its name. The name is encoded in hex, because browsers and proxies
-rewrite paths that contain slashes or dots.
+A fairness key has a row only while it has settings or state of its own, so its ID here consists of its queue and its
+name. The name is encoded in hex, because browsers and proxies rewrite paths that contain slashes or dots.
 """
 
 from urllib.parse import urlencode
@@ -30,7 +29,6 @@ def parse_object_id(text: str) -> tuple[str, str] | None:
 
 
 def is_valid(key: str) -> bool:
-    """Returns whether the key is printable, and neither empty nor too long."""
     return printable_fault(key, length_max=NAME_LENGTH_MAX) is None
 
 
@@ -40,17 +38,14 @@ def invalid_key_message() -> str:
 
 
 def page(queue_id: str, key: str) -> str:
-    """Returns the URL of the key's own page."""
     return reverse("admin:tasks_app_fairnesskey_change", args=[object_id(queue_id, key)])
 
 
 def tasks(queue_id: str, key: str) -> str:
-    """Returns the URL of the list of the key's tasks."""
     return reverse("admin:tasks_app_task_changelist") + _task_filters(queue_id, key)
 
 
 def cancellation(queue_id: str, key: str) -> str:
-    """Returns the URL of the page that confirms the cancellation of the key's tasks."""
     return reverse("admin:tasks_app_bulk", args=["cancel"]) + _task_filters(queue_id, key)
 
 

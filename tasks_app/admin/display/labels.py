@@ -1,8 +1,6 @@
 """The names that the admin site shows for models, fields and choices.
 
 They are set here and not on the models, where each change of wording would need a migration.
-
-`OrbitModelAdmin` calls `apply_labels` for its model when it is registered. That changes the model's `_meta` in place.
 """
 
 import re
@@ -140,7 +138,7 @@ def state_label(state: TaskState) -> Promise:
 
 
 def apply_labels(model: type[models.Model]) -> None:
-    """Replaces the names of a model, its fields and their choices with translatable labels."""
+    """Replaces the names of a model, its fields and their choices with translatable labels, in its `_meta`."""
     meta = model._meta
     # Django's default plural appends "s" to the translated singular, which is wrong in other languages.
     declared_plural = meta.original_attrs.get("verbose_name_plural") or f"{meta.verbose_name_raw}s"
@@ -169,10 +167,7 @@ def _label(declared: object, replacement: str | None) -> Any:
 
 
 def _translate(declared: object, label: str) -> str:
-    """Translates the label, or returns the declared name if no language is active.
-
-    Migration commands run without an active language. They get the declared name, and so detect no change.
-    """
+    # Migration commands run without an active language. They get the declared name, and so detect no change.
     return str(declared) if get_language() is None else gettext(label)
 
 

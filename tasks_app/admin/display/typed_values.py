@@ -1,11 +1,4 @@
-"""Replaces the marks that Celery and Orbit put on values that JSON lacks, such as UUIDs, with the values themselves.
-
-Lists read only the start of a task's payload, which cannot be parsed, so this module works on JSON tokens. The result
-is for display, and need not be JSON.
-
-A *mark* is a wrapper such as `{"$orbit.typed": value}` or `{"__type__": "uuid", "__value__": value}`, or the special
-exponent of a decimal. `calls.py` removes them from the arguments that lists show.
-"""
+"""Replaces the marks in JSON tokens with the values themselves. The result is for display, and need not be JSON."""
 
 import re
 from typing import Final
@@ -27,7 +20,6 @@ def unmarked(tokens: list[str]) -> list[str]:
             starts.append(len(output))
         if piece == "}" and starts:
             start = starts.pop()
-            # A mark is replaced by its value. Any other object stays, and gets its closing brace.
             output[start:] = _value_in(output[start:]) or [*output[start:], piece]
         else:
             decimal = _MARKED_DECIMAL.fullmatch(piece)
@@ -48,10 +40,7 @@ def _value_in(tokens: list[str]) -> list[str] | None:
 
 
 def _celery_value(kind: str, value: list[str]) -> list[str]:
-    """Returns the tokens to show for a value that Celery has marked as being of the type `kind`.
-
-    Celery's own types look as they do in a Django task's call. One that a project has registered keeps its name.
-    """
+    # Celery's own types look as they do in a Django task's call. One that a project has registered keeps its name.
     match value:
         case ["{", '"hex"', ":", digits, "}"] if kind == "uuid" and _UUID_DIGITS.fullmatch(digits):
             return [f'"{UUID(digits[1:-1])}"']
@@ -63,7 +52,6 @@ def _celery_value(kind: str, value: list[str]) -> list[str]:
 
 
 def _is_one_value(tokens: list[str]) -> bool:
-    """Returns whether the tokens have no comma outside brackets, which would begin another member of the object."""
     depth = 0
     for piece in tokens:
         depth += (piece in ("[", "{")) - (piece in ("]", "}"))

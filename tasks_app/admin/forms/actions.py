@@ -1,9 +1,4 @@
-"""Defines the actions of the admin site. An action has a permission, a form and a function that calls the domain.
-
-Each action has its own page: GET shows the form and changes nothing, and POST performs the action. The hidden field
-`seen` holds the state that the operator saw. If the object has changed since, the action is refused. The hidden field
-`key` is generated when the page is rendered, so that a form that is submitted twice takes effect once.
-"""
+"""Defines the actions of the admin site. An action has a permission, a form and a function that calls the domain."""
 
 import uuid
 from collections.abc import Callable, Mapping
@@ -37,10 +32,7 @@ def with_list_filters(address: str, query: str) -> str:
 
 
 def operator_of_request(request: HttpRequest) -> Operator:
-    """Returns the user of a request, with their current permissions.
-
-    A `ProjectUser` has signed in through a Django project's own admin site, and brings its permissions with it.
-    """
+    """Returns the user of a request, with their current permissions."""
     request_id = structlog.contextvars.get_contextvars().get("request_id")
     user: Any = request.user
     if isinstance(user, ProjectUser):
@@ -64,8 +56,6 @@ class ActionForm(forms.Form):
     submit_label: ClassVar[StrOrPromise | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
-    # `seen` only reveals that the target has changed. `shown` has a digest of each value that the form was rendered
-    # with, so that the operator's edits can then be told from the other person's changes.
     shown = forms.CharField(widget=forms.HiddenInput, required=False)
     key = forms.RegexField(r"\A[!-~]+\Z", widget=forms.HiddenInput, max_length=64)  # stored in ASCII columns
 
@@ -80,7 +70,6 @@ class ActionForm(forms.Form):
         """Lets a subclass adapt fields and initial values to `self.target`. The constructor calls it last."""
 
     def rows(self) -> list[list[forms.BoundField]]:
-        """Returns the fields for `orbit/action.html` in rows, without those of the collapsed section."""
         return self._in_rows([bound for bound in self.visible_fields() if bound.name not in self.advanced])
 
     def advanced_rows(self) -> list[list[forms.BoundField]]:
@@ -90,7 +79,6 @@ class ActionForm(forms.Form):
         return any(name in self.errors for name in self.advanced)
 
     def _in_rows(self, bound_fields: list[forms.BoundField]) -> list[list[forms.BoundField]]:
-        """Puts the fields of each `side_by_side` group into one row, and every other field into its own."""
         row_of = {name: group[0] for group in self.side_by_side for name in group}
         rows: dict[str, list[forms.BoundField]] = {}
         for bound in bound_fields:
@@ -108,8 +96,6 @@ class ActionForm(forms.Form):
 
 
 class ReasonForm(ActionForm):
-    """For actions that need a reason in the audit log."""
-
     reason = fields.reason(rows=3)
 
 
@@ -120,8 +106,8 @@ class Outcome:
     message: StrOrPromise
     secret: str | None = None
     document: Mapping[str, Any] | None = None  # the credentials file that holds the secret
-    is_warning: bool = False  # shown as a warning
-    is_deleted: bool = False  # the object was deleted
+    is_warning: bool = False
+    is_deleted: bool = False
     address: str | None = None  # the page to show next, such as that of a new object
 
 
@@ -132,9 +118,7 @@ Run = Callable[[Operator, Any, FormData], Outcome]
 class AdminAction:
     """Something that an operator can do to an object, with a button and usually a confirmation page.
 
-    `effect` is the text that explains it, and `applies_to(target)` says whether to offer it. `run(operator, target,
-    cleaned data)` calls the domain. `seen(target)` returns, as text, the state that must not change while the form is
-    open.
+    `effect` is the text that explains it. `seen(target)` returns the state that must not change while the form is open.
     """
 
     name: str
@@ -155,7 +139,6 @@ class AdminAction:
         return operator.may(self.right) and not (self.is_global and operator.application_ids is not None)
 
     def stale_message(self, seen: str, target: Any) -> str:
-        """Explains that the object has changed since the form was rendered."""
         if self.is_seen_readable:
             changed = gettext("The action was not performed, because the object changed from “%(seen)s” to “%(now)s”.")
             return changed % {"seen": seen, "now": self.seen(target)}

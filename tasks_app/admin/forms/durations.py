@@ -77,6 +77,6 @@ class Seconds(fields.Integer):
 
     def to_python(self, value: Any) -> int | None:
         ms = parse_ms(str(value))
-        if ms is None or ms % _UNIT_MS["s"]:  # The text has no unit, or is not a whole number of seconds.
+        if ms is None or ms % _UNIT_MS["s"]:
             return super().to_python(value)
         return ms // _UNIT_MS["s"]

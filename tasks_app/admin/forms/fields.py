@@ -40,16 +40,12 @@ class Name(Text):
 
 
 class FairnessKey(Name):
-    """A task's optional fairness key. The cleaned value of an empty field is None."""
-
     def __init__(self) -> None:
         help_text = _("Such as a customer ID. The keys of a queue share its worker slots fairly.")
         super().__init__(label=_("Fairness key"), required=False, empty_value=None, help_text=help_text)
 
 
 class UniqueKey(Name):
-    """A task's optional unique key. The cleaned value of an empty field is None."""
-
     removal_notice = _("Changing the payload removes the unique key.")  # shown by the pages of replays and plans
 
     def __init__(self) -> None:
@@ -131,19 +127,16 @@ def queues_of(namespace_id: str, *, selected: Collection[str] = ()) -> Checkboxe
 
 
 def application(request: HttpRequest) -> "RowChoice":
-    """A choice among the operator's applications, cleaned to the row."""
     rows = filter_by_tenant(request, Application.objects.order_by("name"), "application_id")
     return _one_of(_("Application"), rows)
 
 
 def namespace(request: HttpRequest) -> "RowChoice":
-    """A choice among the operator's namespaces, cleaned to the row."""
     rows = Namespace.objects.select_related("application").order_by("application__name", "name")
     return _one_of(_("Namespace"), filter_by_tenant(request, rows, "application_id"))
 
 
 def queue(request: HttpRequest) -> "RowChoice":
-    """A choice among the operator's queues, cleaned to the row."""
     rows = Queue.objects.filter(deleted_at=None).select_related("namespace__application")
     rows = rows.order_by("namespace__application__name", "namespace__name", "name")
     return _one_of(_("Queue"), filter_by_tenant(request, rows, "application_id"))
@@ -162,6 +155,5 @@ class RowChoice(forms.ModelChoiceField):
 
 
 def _one_of(label: Any, rows: QuerySet[Any]) -> "RowChoice":
-    """Returns a choice among `rows`. If there is only one, it is preselected."""
     first_ids = list(rows.values_list("pk", flat=True)[:2])
     return RowChoice(rows, label=label, initial=first_ids[0] if len(first_ids) == 1 else None)

@@ -1,10 +1,8 @@
 """Merges an operator's edits with the changes that somebody else saved while the form was open.
 
-The hidden field `shown` has a digest of each value that the form was rendered with. A submitted value with another
-digest is the operator's edit, and a current value with another digest is the other person's change.
-
-`OrbitModelAdmin` works with three forms: `stale` is the one that was submitted, `current` has the object's present
-values, and `merged` has those with the operator's edits on top.
+A submitted value whose digest is not in `shown` is the operator's edit, and such a current value is the other person's
+change. Of the three forms, `stale` is the one that was submitted, `current` has the object's present values, and
+`merged` has those with the operator's edits on top.
 """
 
 import hashlib
@@ -28,7 +26,6 @@ def edits_in(stale: ActionForm) -> FormData:
 
     Merging a start rate or a schedule field by field could produce a value that neither operator entered.
     """
-    # This compares the values that were submitted with those that the same form was rendered with.
     edited = _differing_from_shown(stale, stale)
     for group in (*stale.side_by_side, *stale.edited_together):
         if edited.intersection(group):
@@ -50,7 +47,6 @@ def mark_conflicts(merged: ActionForm, *, stale: ActionForm, current: ActionForm
 
 
 def _differing_from_shown(form: ActionForm, stale: ActionForm) -> set[str]:
-    """Returns the names of the fields of `form` whose value is not the one that `stale` was rendered with."""
     rendered_digests = stale.cleaned_data["shown"].split()
     return {field.name for field in form.visible_fields() if _digest(field) not in rendered_digests}
 
@@ -60,10 +56,7 @@ def _digest(field: forms.BoundField) -> str:
 
 
 def _texts(field: forms.BoundField) -> list[str]:
-    """Returns a field's values in a form that is the same before and after a browser has submitted them.
-
-    A browser submits every value as text, and changes its line endings.
-    """
+    """Normalizes a field's values, because a browser submits every value as text and changes its line endings."""
     value: Any = field.value()
     values = value if isinstance(value, list | tuple) else [value]
     # None and False are left out, because a browser submits nothing for an unchecked box.
@@ -71,6 +64,5 @@ def _texts(field: forms.BoundField) -> list[str]:
 
 
 def _value_text(field: forms.BoundField) -> str:
-    """Returns a field's value for display, with the labels of choices instead of their stored values."""
     labels = {str(value): str(label) for value, label in getattr(field.field, "choices", ())}
     return ", ".join(labels.get(text, text) for text in _texts(field))

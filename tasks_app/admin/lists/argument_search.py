@@ -1,7 +1,5 @@
 """Finds tasks by the complete value of one of their arguments.
 
-The search term `order_id=22` matches that keyword argument. The term `22` matches any argument with that value.
-
 Payloads are stored as text, and the engines' JSON functions each refuse some valid documents. So the search is a
 regular expression, in the syntax that all engines share.
 """
@@ -62,12 +60,10 @@ def has_argument(term: str) -> Q:
     earlier_members = _balanced(_DEPTH_MAX + 1)  # skips the members of the payload before `args` or `kwargs`
     matches_call = _starts_with(rf"\{{{earlier_members}(?:{in_call})")
     matches_other = ~is_call & _starts_with(in_other)
-    # HAS_SHOWN_PAYLOAD excludes sensitive and hidden payloads, which a search would reveal piece by piece.
     return has_text & HAS_SHOWN_PAYLOAD & (matches_call | matches_other)
 
 
 def value_of_named(term: str) -> str | None:
-    """Returns the `22` of `order_id=22`, or None if the term has no name."""
     named = _NAMED.fullmatch(term)
     return named[2] if named else None
 
@@ -87,11 +83,7 @@ def _literals(search_value: str) -> list[str]:
 
 
 def _value_pattern(literals: list[str]) -> str:
-    """Returns a pattern for any of the literals, with or without the marks of a value that JSON lacks.
-
-    A sender may have marked the value in three ways: with `_TYPE_MARK` before it, with Celery's object `{"hex": …}`
-    around a UUID, or with `E-0` after a decimal.
-    """
+    """Matches any of the literals, also after `_TYPE_MARK`, in Celery's `{"hex": …}`, or with a decimal's `E-0`."""
     return rf'(?:{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?)?{_any_of(literals)}(?:E-0)?\s*'
 
 
@@ -102,7 +94,6 @@ def _balanced(depth: int) -> str:
 
 
 def _strings(text: str) -> list[str]:
-    """Returns the JSON strings that mean `text`, one for each way in which a sender may have escaped it."""
     return [f'"{spelling}"' for spelling in spellings_of(text)]
 
 
@@ -111,6 +102,5 @@ def _any_of(texts: list[str]) -> str:
 
 
 def _starts_with(pattern: str) -> Q:
-    """Matches the tasks whose payload begins with `pattern`, within its first `PAYLOAD_CHARACTERS_MAX` characters."""
     start = Substr("payload", 1, PAYLOAD_CHARACTERS_MAX, output_field=LongTextField())
     return Q(Regex(start, rf"^\s*(?:{pattern})"))

@@ -50,9 +50,8 @@ def _cell(value: Any) -> Any:
     if not isinstance(value, str):
         return value
     if isinstance(value, RawJson) and any(map(_is_formula, _SEPARATOR.split(value)[1:])):
-        # A formula follows a separator inside the document, as in {"a": "x;=1"}. An apostrophe there would change the
-        # document, so the separators are replaced instead. In JSON, a semicolon occurs only inside a string, where it
-        # can be escaped. Tabs and line breaks occur only between tokens, where a space will do.
+        # A formula follows a separator, as in {"a": "x;=1"}. An apostrophe would change the document, so separators are
+        # replaced instead. In JSON, semicolons occur only inside strings, and tabs and line breaks only between tokens.
         value = _SEPARATOR.sub(" ", value.replace(";", r"\u003b"))
     # Each part after a separator may become a cell of its own, so it is guarded like the start of the text.
     first, *others = _SEPARATOR.split(value)

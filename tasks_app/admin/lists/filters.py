@@ -1,11 +1,4 @@
-"""Base classes of list filters, and the filters that several lists share.
-
-Every filter is a URL parameter, so a filtered list can be shared.
-
-By default, a page reads a limited number of rows in the order of their primary keys, and filters those. A filter that
-knows a better way records it in the request's `Scan`, which collects such advice for `paging.py`. For example,
-`within_keys` says which range of keys can match, and `mark_indexed` that an index finds the matches.
-"""
+"""Base classes of list filters, and the filters that several lists share. Every filter is a URL parameter."""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
@@ -77,9 +70,8 @@ class ConditionFilter(PlainLabel, DropdownFilter):
             message = gettext("%(filter)s: choose one of the values under Filters.")
             return queryset.filter(reject(request, message % {"filter": capfirst(self.title)}))
         if len(values) > 1:
-            # A condition may narrow the `Scan` to its own rows. With "last hour" or "last day", the hour's range of
-            # keys would then hide the rest of the day. So the conditions get a copy of the request without its `Scan`,
-            # and their changes are discarded with the copy.
+            # A condition may narrow the `Scan` to its own rows, which would hide those of the other values. So the
+            # conditions get a copy of the request without its `Scan`.
             request = copy(request)
             vars(request).pop("orbit_scan", None)
         options = [self.options[value] for value in sorted(values)]
@@ -111,7 +103,6 @@ CREATED_WITHIN_SECONDS = {"15m": 900, "1h": 3600, "1d": 86_400, "7d": 604_800}
 
 
 def _created_within(period: str) -> Callable[[HttpRequest], Q]:
-    """Returns a function that builds the period's condition. `id_floor` is the lowest ID that is possible at a time."""
     return lambda request: within_keys(request, Q(pk__gte=id_floor(seconds_ago(CREATED_WITHIN_SECONDS[period]))))
 
 
@@ -146,9 +137,7 @@ def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
 def handlers_named(request: HttpRequest, name: str, *, in_any_module: bool = False) -> list[int]:
     """Returns the IDs of the handlers with this name, in the namespaces that the user may see.
 
-    Each version of a handler has its own ID. `send` finds all versions, and `send@v2` only that one.
-
-    With `in_any_module`, `send` also finds `shop.tasks.send`.
+    `send` finds all versions, and `send@v2` only that one. With `in_any_module`, `send` also finds `shop.tasks.send`.
     """
     handler, at, version = name.rpartition("@")
     named = Q(handler=name) | (Q(handler=handler, handler_version=version) if at else Q())
@@ -174,8 +163,6 @@ class OnlyFilter(admin.SimpleListFilter):
 
 
 class HeldFilter(OnlyFilter):
-    """Finds the queues or fairness keys that a snoozed task has put on hold."""
-
     title = _("On hold")
     parameter_name = "held"
 
@@ -209,10 +196,7 @@ class DeletedFilter(admin.SimpleListFilter):
 
 
 class UnresponsiveFilter(OnlyFilter):
-    """Finds nodes or workers whose heartbeat is overdue. `condition` selects the rows that should send one.
-
-    Both kinds count as unresponsive after `SILENT_NODE_SECONDS`.
-    """
+    """Finds nodes or workers whose heartbeat is overdue. `condition` selects the rows that should send one."""
 
     title = _("Unresponsive")
     parameter_name = "silent"
@@ -228,10 +212,7 @@ def annotate_now(rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def heartbeat_age(at: datetime, now_us: int, *, is_expected: bool) -> str:
-    """Describes the age of a heartbeat, and says so if the next one is overdue.
-
-    `is_expected` is False for a process that has stopped, and so sends no more heartbeats.
-    """
+    """Describes a heartbeat's age, and says if the next is overdue. `is_expected` is False for a stopped process."""
     at_us = min(from_datetime(at), now_us)
     age = relative_text(at_us, now_us)
     is_overdue = is_expected and now_us - at_us > SILENT_NODE_SECONDS * US_PER_SECOND

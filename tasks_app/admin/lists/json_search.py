@@ -1,10 +1,7 @@
 """Finds text in stored JSON, which has the escapes and the whitespace that its sender chose.
 
 A user types `"city": "Köln"`, but the database may have `"city":"K\\u00f6ln"`. So a search tries each spelling of the
-text (`spellings_of`), and also compares both sides without their whitespace (`json_contains`).
-
-A search must not match a payload that pages hide, because repeated searches would reveal it piece by piece. A payload
-is hidden if its task is sensitive, or if it is a Celery message whose caller has hidden the arguments.
+text, and also compares both sides without their whitespace.
 """
 
 import json
@@ -41,8 +38,6 @@ class _CeleryHeaders(Transform):
 
 
 class _Unspaced(Transform):
-    """The text without spaces, tabs and line breaks."""
-
     lookup_name = "unspaced"
     template = "REPLACE(REPLACE(REPLACE(REPLACE(%(expressions)s, ' ', ''), '\t', ''), '\r', ''), '\n', '')"
 
@@ -54,12 +49,7 @@ LongTextField.register_lookup(_Unspaced)
 
 
 def json_contains(field: str, text: str) -> Q:
-    """Matches JSON that contains `text`, with any whitespace around JSON's punctuation.
-
-    For example, `"to": "Ann Lee"` matches a document that contains `"to":"AnnLee"` once its whitespace is removed, and
-    that also contains the phrase `"Ann Lee"` as it was typed.
-    """
-    # `pieces` are the texts between punctuation marks, and `phrases` are those pieces that have several words.
+    """Matches JSON that contains `text`, with any whitespace around JSON's punctuation."""
     pieces = _PUNCTUATION.split(text)
     phrases = sorted({piece.strip() for piece in pieces if _WHITESPACE.search(piece.strip())})
     as_typed = _in_any_spelling(f"{field}__contains", text)
@@ -72,11 +62,7 @@ def json_contains(field: str, text: str) -> Q:
 
 
 def payload_contains(text: str) -> Q:
-    """Matches the tasks whose payload contains `text`.
-
-    If a Celery message may hide arguments, only its headers are searched. They have the caller's own description of the
-    arguments, which pages show instead.
-    """
+    """Matches the tasks whose payload contains `text`. Of a hidden Celery message, only the headers are searched."""
     # `chord_unlock` is excluded, because in the form that 1.6.0 stored, its headers quote the arguments of the chord's
     # body, which may be hidden.
     in_headers = json_contains("payload__celery_headers", text) & ~Q(payload__contains='"task":"celery.chord_unlock"')
@@ -97,7 +83,6 @@ def value_contains(field: str, text: str) -> Q:
 
 
 def _in_any_case(character: str) -> str:
-    """Returns a pattern for a character of a JSON string, in either case, and escaped or not."""
     if character.isascii() and character.isalnum():
         return f"[{character.lower()}{character.upper()}]"
     spellings = {r"\\/"} if character == "/" else set()

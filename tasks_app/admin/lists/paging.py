@@ -1,17 +1,8 @@
-"""Pages through lists of any length by primary key, without COUNT or a growing OFFSET.
+"""Pages through lists of any length by key, without COUNT or a growing OFFSET.
 
-Primary keys are time-ordered, so a page is a range of them: its URL can be shared, and new rows do not shift it. If no
-index answers a filter, a page scans the next `SCANNED_ROWS_MAX` rows, says so, and links to the rest.
-
-`KeysetChangeList` replaces Django's change list in every `OrbitModelAdmin`. Django calls two of its methods:
-
-1. `get_queryset` applies the filters and the search. They record in the request's `Scan` how their rows are best found.
-2. `get_results` reads one *window* of rows, and builds the links to the neighbouring pages. The window begins after the
-   *cursor*, which is the key where the previous page ended. It ends at the *boundary*, which is the last key that this
-   page may examine. If an index finds the matches, the window usually needs no boundary.
-
-For example, a search for a rare word examines the newest 20,000 rows and finds three. The page shows those, and its
-link to the next page has the boundary as the cursor. Exports and bulk actions use `batches`, which reads every window.
+A page is a range of keys, so its URL can be shared, and new rows do not shift it. Django calls `get_queryset`, in which
+the filters and the search fill in the `Scan`, and then `get_results`, which reads one window. Exports and bulk actions
+use `batches`, which reads every window.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -56,10 +47,7 @@ RangeCondition = Callable[[Any, Any], Q]  # (lowest key or None, highest key or 
 
 
 class Candidates(Protocol):
-    """A source of primary keys that include every match of a list, such as those of the tasks with one tag.
-
-    A list that has one applies its filters to those rows, instead of scanning the table.
-    """
+    """Supplies keys that include every match, such as those of the tasks with one tag, so that a list need not scan."""
 
     def after(self, cursor: Any, ascending: bool, count: int) -> list[Any]:
         """Returns the next keys in that order. Without a cursor, it returns the first ones."""
@@ -83,10 +71,7 @@ class Scanned:
 
 @dataclass(slots=True)
 class Scan:
-    """Advice on how to query the list, set by the filters and the search of one request.
-
-    `KeysetChangeList._window` follows it.
-    """
+    """Advice on how to query the list, set by the filters and the search of one request."""
 
     is_indexed: bool = False  # an index finds the matches, so the list need not scan the table
     narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
@@ -114,7 +99,6 @@ class _Page:
 
 
 def scan_of(request: HttpRequest) -> Scan:
-    """Returns the `Scan` that the filters, the search and the change list of this request share."""
     scan: Scan = vars(request).setdefault("orbit_scan", Scan())
     return scan
 
@@ -131,11 +115,8 @@ class KeysetPaginator(InfinitePaginator):
 class KeysetChangeList(ChangeList):
     """A change list that pages by key.
 
-    Templates such as `orbit/paging.html` and `orbit/list_notes.html` read its attributes and properties. Each
-    `…_address` is the query string of a link, or None if the page has no such link. A page is *incomplete* if its scan
-    reached the limit before the page was full. Only then is `scanned_rows` set.
-
-    The model admin's `keyset` names the unique, time-ordered field that is the key. It is usually "pk".
+    Templates such as `orbit/paging.html` read its attributes. Each `…_address` is the query string of a link, or None.
+    `scanned_rows` is set only if the scan reached its limit before the page was full.
     """
 
     first_address: str | None = None
@@ -148,7 +129,6 @@ class KeysetChangeList(ChangeList):
     empty_search_notes: Sequence[str] = ()  # set by the task list: what a search without results has covered
 
     def get_filters_params(self, params: Any = None) -> Any:
-        """Returns the query parameters that are filters. It leaves out those for paging and for the search mode."""
         filter_params = super().get_filters_params(params)
         for name in (AFTER, BEFORE, OLDEST, SEARCH_MODE):
             filter_params.pop(name, None)
@@ -164,14 +144,12 @@ class KeysetChangeList(ChangeList):
         return filters
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        """Applies the filters and the search, and collects their advice in `self.scan`."""
         # Filter and search links start at the first page again.
         # The search form copies these parameters too, and a new term must not inherit the mode of the last one.
         self._chosen_mode = request.GET.get(SEARCH_MODE)
         for name in (AFTER, BEFORE, SEARCH_MODE):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
-        # The filters and the search fill in this new `Scan` while Django builds the queryset.
         self.scan = vars(request)["orbit_scan"] = Scan()
         rows = super().get_queryset(request, exclude_parameters)
         # Django reports a search with NUL and then ignores it, so a bulk action would select every row.
@@ -226,7 +204,6 @@ class KeysetChangeList(ChangeList):
 
     @cached_property
     def empty_explanation(self) -> str:
-        """The text that says what belongs in this list, if it is empty. There is none after a search."""
         filters = [f"{name}={value}" for name, values in self.get_filters_params().items() for value in values if value]
         return "" if self.query else empty_lists.explanation(self.model, filters)
 
@@ -238,7 +215,6 @@ class KeysetChangeList(ChangeList):
         return {}  # No column is marked as sorted, because lists are sorted only by key.
 
     def get_results(self, request: HttpRequest) -> None:
-        """Loads the rows of the requested page, and sets the attributes that Django's and Orbit's templates read."""
         before, after = self._cursor(request, BEFORE), self._cursor(request, AFTER)
         self.had_invalid_filter = ERROR_FLAG in request.GET  # Django has redirected to the unfiltered list.
         _remove_parameters(request, AFTER, BEFORE, ERROR_FLAG)
@@ -257,10 +233,10 @@ class KeysetChangeList(ChangeList):
         if is_incomplete and cursor is None:
             rows += self._read_ahead(request, page.resume_at, self.list_per_page - len(rows))
         for row in rows:
-            keep_last_day_in_utc(row)  # Converting a time in the year 9999 to local time could overflow.
+            keep_last_day_in_utc(row)
             row.shows_namespace = not has_one_namespace(request)
             row.listed_at_us = now_us  # Relative times use the database's clock (see `display/columns.py`).
-        self.model_admin.complete(rows)  # adds data from other tables to the rows
+        self.model_admin.complete(rows)
         self.result_list = rows
         self.result_count = self.full_result_count = len(rows)  # If they differ, the theme offers to show all rows.
         self.show_full_result_count = self.show_admin_actions = self.can_show_all = False
@@ -272,13 +248,12 @@ class KeysetChangeList(ChangeList):
     def _read_page(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> _Page:
         """Reads the matches after the cursor, until the page is full or the window ends."""
         size, key = self.list_per_page, self.model_admin.keyset
-        # Usually all candidates match, so the first try takes only one more than a page. If other filters leave too
-        # few of those, a second try takes CANDIDATES_MAX.
-        # A list without candidates needs one try, and `_window` ignores its count of 0.
+        # Usually all candidates match, so the first try takes only one more than a page. Without candidates, `_window`
+        # ignores the count.
         candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
         for candidate_count in candidate_counts:
             matches, boundary = self._window(request, self.scan, self.queryset, cursor, candidate_count, ascending)
-            # `page_rows` chooses the columns to load. The extra row reveals whether another page follows.
+            # The extra row reveals whether another page follows.
             rows = list(self.model_admin.page_rows(request, matches)[: size + 1])
             if len(rows) > size:
                 return _Page(rows[:size], resume_at=getattr(rows[size - 1], key))
@@ -304,7 +279,7 @@ class KeysetChangeList(ChangeList):
         return list(self.model_admin.page_rows(request, in_order))
 
     def _set_page_links(self, rows: list[Any], cursor: Any, resume_at: Any, *, backwards: bool) -> None:
-        """Sets the links to other pages. `rows` are in the order in which they are shown."""
+        # `rows` are in the order in which they are shown.
         key = self.model_admin.keyset
         if backwards:
             next_cursor = getattr(rows[-1], key) if rows else None
@@ -324,7 +299,6 @@ class KeysetChangeList(ChangeList):
         key, size, cursor = self.model_admin.keyset, size or BATCH_ROWS, None
         while True:
             matches, boundary = self._window(request, self.scan, self.queryset, cursor, CANDIDATES_MAX, ascending=True)
-            # The prefetches of related rows are cleared, and the key is selected once even if `columns` names it.
             matches = matches.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
             unread = matches
             while rows := list(unread[:size]):
@@ -343,13 +317,8 @@ class KeysetChangeList(ChangeList):
     ) -> tuple[QuerySet[Any], Any]:
         """Returns the `rows` in the window after the cursor, and its boundary, which is None if no rows lie beyond.
 
-        The `Scan` decides where the window ends:
-
-        - If it has candidates: after `candidate_count` of them.
-        - If no index finds the matches, or the search needs a range of keys: after `SCANNED_ROWS_MAX` of the rows that
-          the model admin's `scanned` returns, which are usually the whole table.
-        - If a filter has narrowed the list to a part of an index: after `SCANNED_ROWS_MAX` rows of that part.
-        - Otherwise an index finds exactly the matches, and the window has no end.
+        The window ends after `candidate_count` candidates, or else after `SCANNED_ROWS_MAX` rows of the table or of the
+        `narrowed` part of an index. It has no end if an index finds exactly the matches and the search needs no range.
         """
         key = self.model_admin.keyset
         order = key if ascending else f"-{key}"
@@ -426,10 +395,7 @@ def _creation_time(key: Any, now_us: int) -> str | None:
 
 
 def _remove_parameters(request: HttpRequest, *names: str) -> None:
-    """Removes parameters from the request's query string.
-
-    The theme copies the query string into the filter form. With a cursor, a new filter would skip earlier rows.
-    """
+    # The theme copies the query string into the filter form. With a cursor, a new filter would skip earlier rows.
     query = request.GET.copy()
     for name in names:
         query.pop(name, None)
@@ -437,13 +403,11 @@ def _remove_parameters(request: HttpRequest, *names: str) -> None:
 
 
 def _choice_labels(spec: Any) -> dict[str, Any]:
-    """Maps each value that a list filter offers to its label. It is empty for a filter without choices."""
     choices = getattr(getattr(spec, "field", None), "flatchoices", None) or getattr(spec, "lookup_choices", ())
     return {str(choice[0]): choice[1] for choice in choices or () if isinstance(choice, tuple | list)}
 
 
 def _lookup_title(model: Any, lookup: str) -> str:
-    """Names a field lookup from the URL by its field, and by its operator unless that tests for equality."""
     column, operator = _parse_lookup(model, lookup)
     title = str(getattr(column, "verbose_name", lookup))
     return title if operator in ("exact", "in") else f"{title} ({operator})"

@@ -1,9 +1,6 @@
 """Searches admin lists. A search is a condition on all rows, so it never drops matches.
 
-If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise the list scans
-for the original condition, and says how far it got (see `paging.py`).
-
-A term can mean several things, which are its *modes*. A search covers all modes, unless the URL names one.
+If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise the list scans.
 """
 
 from collections.abc import Callable, Sequence
@@ -52,10 +49,7 @@ class SearchMode:
 
 
 class SearchMixin:
-    """Replaces Django's search in `OrbitModelAdmin`.
-
-    The page links to each search mode.
-    """
+    """Replaces Django's search in `OrbitModelAdmin`."""
 
     model: Any
     get_queryset: Callable[[HttpRequest], QuerySet[Any]]
@@ -66,11 +60,7 @@ class SearchMixin:
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Filters by the mode that the URL names, or else by all modes.
-
-        The request's `Scan` collects advice from the filters and the search on how to read the list's rows cheaply.
-        The second result is Django's "may have duplicates".
-        """
+        """Filters by the mode that the URL names, or else by all. The second result is "may have duplicates"."""
         term = search_term.strip()
         if not term:
             return queryset, False
@@ -96,7 +86,6 @@ class SearchMixin:
         return _advise(scan, _any_of(list(matches.values())), queryset), False
 
     def search_modes(self, request: HttpRequest) -> Sequence[SearchMode]:
-        """Returns a mode for the indexed fields, and one for the others."""
         label = self.indexed_search_label or self._field_names(self._indexed_fields())
         modes = [SearchMode("indexed", label, self._find_indexed)]
         if self.unindexed_search:
@@ -137,7 +126,6 @@ class SearchMixin:
 
 
 def _any_of(matches: Sequence[Match]) -> Match:
-    """Combines the matches of several modes."""
     if len(matches) == 1:
         return matches[0]
 
@@ -159,7 +147,6 @@ def _advise(scan: Scan, match: Match, rows: QuerySet[Any]) -> QuerySet[Any]:
         scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
     scan.candidates = scan.candidates or match.candidates
     scan.key_range &= match.key_range
-    # If the match has `in_range`, the list applies that to `unsearched`, instead of `match.condition`.
     scan.unsearched, scan.search_in_range = rows.filter(match.key_range), match.in_range
     return rows.filter(match.condition, match.key_range)
 
@@ -172,8 +159,7 @@ def actor_named(name: str) -> Q:
 def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
     """Finds the `visible` rows that meet any of the conditions, with one index lookup for each.
 
-    A condition with few matches is replaced by their primary keys. One with too many is *broad*, and makes the list
-    scan for it.
+    A condition with few matches is replaced by their primary keys. For one with too many, the list scans.
     """
     model = visible.model
     keys: list[Any] = []

@@ -1,8 +1,4 @@
-"""Describes a cron expression in words, in the reader's language.
-
-Common patterns get a natural phrase. Any other expression is described field by field. cronsim's `explain` is not used
-because it supports only English.
-"""
+"""Describes a cron expression in words, in the reader's language. cronsim's `explain` supports only English."""
 
 import re
 from collections.abc import Sequence
@@ -24,7 +20,6 @@ _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "
 
 def in_words(expression: str) -> str:
     """Describes a valid expression, such as "at 03:00, every day"."""
-    # `standard_form` turns shortcuts such as @daily into five fields.
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
     # With a single minute, a few hours read best as times of day, such as "at 09:30, 13:30".
@@ -40,7 +35,6 @@ def in_words(expression: str) -> str:
 
 
 def _days(day: str, weekday: str) -> list[str]:
-    """Returns the phrases for the fields of the day of the month and the day of the week."""
     by_day = _either(_days_of_month(day)) if day != "*" else ""
     by_weekday = _either(_days_of_week(weekday)) if weekday != "*" else ""
     if not (day.startswith("*") or weekday.startswith("*")):
@@ -80,7 +74,6 @@ def _either(phrases: Sequence[str]) -> str:
 
 
 def _time(minute: str, hour: str) -> str:
-    """Describes the minute and hour fields."""
     if _are_times(minute, hour):
         times = [f"{int(listed):02}:{int(minute):02}" for listed in hour.split(",")]
         return _("at %(times)s") % {"times": _(", ").join(times)}
@@ -100,10 +93,7 @@ def _time(minute: str, hour: str) -> str:
 
 
 def _uneven_step_as_list(field: str, size: int) -> str:
-    """Rewrites a step that does not divide `size` as the list of its values.
-
-    `*/45` matches minutes 0 and 45, and `*/90` only minute 0, so neither may be described as an interval.
-    """
+    # `*/45` matches minutes 0 and 45, and `*/90` only minute 0, so neither may be described as an interval.
     base, _slash, step = field.partition("/")
     if base != "*" or not step.isdecimal() or size % int(step) == 0:
         return field
@@ -125,16 +115,11 @@ def _expand_hours(hour: str) -> str:
 
 
 def _are_times(minute: str, hour: str) -> bool:
-    """Returns whether the fields name times of day: one minute, and one or more single hours."""
     return minute.isdecimal() and all(listed.isdecimal() for listed in hour.split(","))
 
 
 def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: int = 0) -> str:
-    """Replaces numbers and codes in lists and ranges with names. Any other syntax is returned unchanged.
-
-    `codes` are cron's abbreviations, and `names` the translated names in the same order. `first` is the number that
-    cron gives the first of them.
-    """
+    """Replaces numbers and abbreviations with `names`, the first of which cron numbers `first`. Other syntax stays."""
 
     def name(code: str) -> str | None:
         if code in codes:
@@ -160,6 +145,5 @@ def _joined(field: str) -> str:
 
 
 def _step(field: str) -> int | None:
-    """Returns the N of a field `*/N`, or None for any other field."""
     base, slash, step = field.partition("/")
     return int(step) if base == "*" and slash and step.isdecimal() else None

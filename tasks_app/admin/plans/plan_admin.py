@@ -1,12 +1,4 @@
-"""Admin pages of plans: add, edit, pause, resume, trigger and delete them, and see their next and past runs.
-
-A plan submits a task on a schedule. Editing a plan stores a new version of its definition, and makes that version the
-active one. Each scheduled time leaves a `PlanFiring` row, which the pages call a run.
-
-The actions come first. Each has its own page with a form, and calls the domain with the principal that `allowed`
-returns after checking the operator's permission and tenant. An action with `seen` is refused if the text that `seen`
-returns has changed while the form was open. `PlanAdmin` then serves the list and the page of one plan.
-"""
+"""The actions on plans, their list, and the page that shows a plan's next and past runs."""
 
 import json
 from typing import Any, Final
@@ -55,7 +47,6 @@ def _pause_state(plan: Plan) -> str:
 
 
 def _revision(plan: Plan) -> str:
-    """Returns a text that differs after somebody has changed the plan."""
     return _("version %(version)s, revision %(revision)s") % {"version": plan.active_version, "revision": plan.revision}
 
 
@@ -168,7 +159,7 @@ class PlanAdmin(CreatingAdmin):
         css = {"all": ("orbit/plans.css",)}
 
     def build_form(self, request: HttpRequest, action: AdminAction, **arguments: Any) -> ActionForm:
-        """Creates an action's form. The edit form also gets the request, because its fields depend on the operator."""
+        # The edit form also gets the request, because its fields depend on the operator.
         if action.form is plan_forms.EditPlanForm:
             return plan_forms.EditPlanForm(request=request, **arguments)
         return super().build_form(request, action, **arguments)
@@ -220,12 +211,10 @@ class PlanAdmin(CreatingAdmin):
         return int(plan.missed)
 
     def panel(self, target: Plan, operator: Operator) -> dict[str, Any]:
-        """Returns the context of the summary at the top of a plan's page."""
         # `operator_of` returns a principal with every right in the namespace. The page has checked the user's own.
         view = plans.get(operator_of(target.namespace_id), target.plan_id)
         definition = None if view.definition is None else plans.read_stored(view.definition)
         schedule = _schedule_of(definition)
-        # If the schedule is unreadable, the times are shown without a description, and in no second time zone.
         times = [(to_datetime(at), None) for at in view.next_fire_times]
         upcoming = Upcoming(description="", timezone=None, times=times)
         if schedule is not None:
@@ -253,7 +242,6 @@ def _schedule_of(definition: PlanDefinition | None) -> Schedule | None:
 
 
 def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
-    """Returns the part of the panel that shows the plan's task and rules, with the same labels as the form."""
     values = plan_forms.values_of(definition)
     labels = {name: field.label for name, field in plan_forms.PlanForm.base_fields.items()}
     names = ("max_attempts", "priority", "resource_key", "fairness_key", "unique_key")
@@ -273,20 +261,16 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
 
 
 def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str | None]]:
-    """Returns the rows of the table of past runs, as (firing, state of its task, reason for its refusal).
-
-    The state is None if the firing created no task, or if retention has deleted the task.
-    """
+    """Returns each firing with the state of its task, if that exists, and the reason for its refusal."""
     task_ids = [firing.task_id for firing in firings if firing.task_id]
     badge_columns = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
     tasks = list(Task.objects.filter(pk__in=task_ids).only(*badge_columns))
-    suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
+    suspended = suspended_ids(tasks)
     states = {task.pk: state_badge(task, is_suspended=task.pk in suspended) for task in tasks}
     return [(firing, states.get(firing.task_id or ""), _refusal(firing)) for firing in firings]
 
 
 def _refusal(firing: PlanFiring) -> str | None:
-    """Returns the code and message with which the firing's task was refused, if it was."""
     if firing.error is None:
         return None
     error = json.loads(firing.error)

@@ -1,10 +1,6 @@
 """The forms that add and edit a plan, and the conversion between their values and a plan's definition.
 
-A plan submits a task on a schedule. Its rules say what happens if an earlier run is unfinished (`overlap`), and if runs
-were missed (`misfire`).
-
-`values_of` fills the edit form from a stored definition, and `definition_of` turns a submitted form into a new one. The
-form does not show everything that the API can set, such as tags, so an edit copies those parts from the old definition.
+The form does not show everything that the API can set, such as tags, so an edit copies that from the old definition.
 """
 
 import json
@@ -57,17 +53,11 @@ _PAYLOAD_FIELDS: Final = ("queue", "handler", "handler_version", "payload", "pay
 
 
 class PlanForm(ScheduleForm, ActionForm):
-    """The fields that adding and editing a plan share: its schedule, its task and its rules.
-
-    It inherits `kind`, `cron`, `timezone` and `interval_ms` from `ScheduleForm`. `ActionForm` sets `target`, which is
-    the plan or None for a new one, and then calls `prepare`.
-    """
+    """The fields that adding and editing a plan share: its schedule, its task and its rules."""
 
     request: HttpRequest
-    # If another operator saves the plan while this form is open, the page merges the two edits field by field. Each of
-    # these groups is merged as a whole, so that one operator's cron expression does not get the other's time zone.
+    # In a merge of concurrent edits, one operator's cron expression must not get the other's time zone.
     edited_together = (tuple(ScheduleForm.base_fields), ("misfire", "catch_up_limit"))
-    # Maps the field that a domain error names to the form field that shows the error.
     domain_fields: ClassVar[Mapping[str, str]] = {
         **{f"task.{name}": name for name in (*_TASK_MEMBERS, "payload")},
         "task.queue_id": "queue",
@@ -168,7 +158,6 @@ class PlanForm(ScheduleForm, ActionForm):
             self.add_error("handler", _("This is a Celery task. Schedule it with celery beat."))
 
     def _infer_handler_version(self, queue: Queue) -> None:
-        """Fills in the handler's version if it has only one, and otherwise asks for it."""
         versions = handler_versions(queue, self.cleaned_data["handler"]) or [DEFAULT_VERSION]
         if len(versions) == 1:
             self.cleaned_data["handler_version"] = versions[0]
@@ -195,7 +184,6 @@ class PlanForm(ScheduleForm, ActionForm):
         return [self[name] for name in names if name in self.fields]
 
     def shows_optional_fields(self) -> bool:
-        """Returns whether an optional field has an error or differs from its default. If not, they start collapsed."""
         return any(
             bound.errors or bound.value() not in (None, "", bound.field.initial) for bound in self.optional_fields()
         )
@@ -260,8 +248,7 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
         if data == before:
             return current
         if data["unique_key"] == before["unique_key"]:
-            # A unique key may be derived from the payload. If the operator has edited the payload but not the key, the
-            # key would stand for other work, so it is dropped.
+            # A key that was derived from the old payload would stand for other work, so editing the payload drops it.
             data = {**data, "unique_key": unique_key_after_edit(data["unique_key"], before["payload"], data["payload"])}
     task = _task_of(data, current)
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
@@ -289,15 +276,12 @@ def _task_of(data: FormData, current: PlanDefinition | None) -> dict[str, Any]:
 
 
 def _backoff_of(definition: PlanDefinition) -> dict[str, int]:
-    """Returns the backoff settings that the definition states explicitly (`written`), without the defaults."""
+    """Returns the backoff settings that the definition states explicitly, without the defaults."""
     sent = msgspec.to_builtins(definition.task.retry.sent) or {}
     return {name: sent[name] for name in sorted(sent.keys() - {"mode", "max_attempts"})}
 
 
 def _json_object(values: Mapping[str, Any], **texts: str) -> str:
-    """Encodes the `values` that are not None as a JSON object, with `texts` as further members.
-
-    `texts` are JSON already, and are inserted as they are. Decoding and encoding a payload could round its numbers.
-    """
+    # `texts` are JSON already, and are inserted as they are, because decoding a payload could round its numbers.
     encoded = {name: json.dumps(value, ensure_ascii=False) for name, value in values.items() if value is not None}
     return "{" + ",".join(f'"{name}":{text}' for name, text in (encoded | texts).items()) + "}"

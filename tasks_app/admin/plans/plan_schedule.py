@@ -1,7 +1,4 @@
-"""The schedule of a plan on the admin site: its form fields, its description and the preview of its next times.
-
-A plan submits a task on a schedule, which is either a cron expression or a fixed interval.
-"""
+"""The schedule of a plan on the admin site: its form fields, its description and the preview of its next times."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -112,8 +109,7 @@ class ScheduleForm(forms.Form):
         for name in needed:
             if name not in self.errors and not self.cleaned_data[name]:
                 self.add_error(name, self.fields[name].error_messages["required"])
-        # `Cron` raises BadSchedule for a bad expression or a bad time zone. Each is tried with a valid value for the
-        # other, so that the error appears at the right field.
+        # Each value is tried with a valid one for the other, so that the error appears at the right field.
         if expression := self.cleaned_data.get("cron"):
             try:
                 Cron(expression, "UTC")
@@ -127,10 +123,7 @@ class ScheduleForm(forms.Form):
 
 
 def preview(typed: Any, plan: Plan | None = None) -> dict[str, Any]:
-    """Returns the context of `plan_times.html`: the next times of a schedule, or its errors.
-
-    `typed` has the raw values of the form's fields. `plan` is the plan that is being edited, if any.
-    """
+    """Returns the context of `plan_times.html`: the next times of the schedule that was `typed`, or its errors."""
     form = ScheduleForm(typed)
     if not form.is_valid():
         # The preview is shown while the operator types, so a field that is still empty is no error yet.

@@ -1,8 +1,7 @@
 """The list of bulk operations, and the page on which an operator follows, stops and resumes one.
 
-`bulk_selection.py` and `resolve_selection.py` store an operation, and the servers then run it in batches of tasks. A
-large operation is stored in several `BulkOperation` rows, its *parts* (see `domain/operators/bulk.py`). These pages
-list only the first part, and show the totals of all parts, which `bulk.Progress` adds up.
+A large operation is stored in several rows, its *parts* (see `domain/operators/bulk.py`). These pages list only the
+first part, and show the totals of all.
 """
 
 from typing import Any, Final
@@ -91,7 +90,6 @@ class BulkOperationAdmin(OrbitModelAdmin):
         return int(operation.progress.refused)
 
     def complete(self, rows: list[Any]) -> None:
-        """Sets the `progress` of each operation, which is the total of its parts."""
         for operation in rows:
             # A first part that is not full has no others, which saves the query for them.
             has_one_part = operation.selected < bulk.PART_MAX
@@ -100,15 +98,13 @@ class BulkOperationAdmin(OrbitModelAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
         """Returns the first part of each operation that the operator may see.
 
-        An operator who is restricted to some applications sees their own operations. They also see the operations of
-        users who have signed in through the Django admin site of one of those applications.
+        A restricted operator sees their own operations, and those of the project users of their applications.
         """
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
         rows = rows.filter(part=0).defer("selection", "results")
-        own_applications = application_ids(request)  # None if the operator is not restricted
+        own_applications = application_ids(request)
         if own_applications is None:
             return rows
-        # `run_application_id` is the application of the project user on whose behalf the operation runs.
         is_own = Q(actor=operator_of_request(request).name)
         return rows.filter(is_own | Q(run_application_id__in=sorted(own_applications)))
 
@@ -146,10 +142,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
 
 
 def _summary(progress: bulk.Progress) -> dict[str, Any]:
-    """Returns the context that shows an operation's status and counts.
-
-    Each of the `selected` tasks is `done`, `refused` (which the pages call "skipped") or `remaining`.
-    """
+    # Each of the `selected` tasks is `done`, `refused` (which the pages call "skipped") or `remaining`.
     return {
         "progress": progress,
         "operation": progress.operation,
@@ -177,7 +170,6 @@ def _status(progress: bulk.Progress) -> str:
 
 
 def _is_unattended(progress: bulk.Progress) -> bool:
-    """Returns whether the operation's next batch is overdue, which suggests that no server is running it."""
     run_at = progress.operation.run_at
     if run_at is None or not progress.remaining:
         return False
@@ -185,16 +177,14 @@ def _is_unattended(progress: bulk.Progress) -> bool:
 
 
 def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, Any]:
-    """Returns the context for one page of the results of single tasks, optionally only the skipped ones."""
     only_refused = request.GET.get("show") == "skipped" and progress.refused > 0
     total = progress.refused if only_refused else progress.selected
     # The paginator only does the arithmetic, so it gets a range of the right length.
     page = Paginator(range(total), RESULTS_PER_PAGE).get_page(request.GET.get("page"))
     offset = page.start_index() - 1
     results = bulk.results_of(progress, only_refused=only_refused, offset=offset, limit=RESULTS_PER_PAGE)
-    # This expression selects the first characters of a payload, or nothing if the operator may not read it.
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD))
-    # `results` maps task IDs to results. Tasks that retention has deleted are missing from `tasks`.
+    # Tasks that retention has deleted are missing from `tasks`.
     tasks = bulk.columns_of(list(results), "task_id", "handler__handler", start)
     call_texts = {task_id: calls.call(handler, payload) for task_id, handler, payload in tasks}
     rows = [(task_id, call_texts.get(task_id), _translated(result)) for task_id, result in results.items()]

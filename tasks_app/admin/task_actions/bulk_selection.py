@@ -1,15 +1,7 @@
 """The confirmation page for replaying, dismissing, canceling or running all tasks that match the task list's filters.
 
-The action must affect only the tasks that the operator has reviewed, although tasks keep arriving and changing. So the
-GET records a `Selection`, and signs it into a hidden field of the form:
-
-- A small selection lists each task's ID and revision. The revision reveals whether the task has changed since.
-- A large selection has only the list's query string, and the time at which the page was rendered.
-
-The POST checks the signature and stores a bulk operation, which the servers then run.
-
-The page's URL names an action, which `_VERBS` maps to the operation's verb. "Run now" has two URLs. One includes the
-*delayed* tasks, which are scheduled for later and have never started, and the other leaves them out.
+A *small* selection lists each task's ID and revision. A *large* one has only the list's query string, and the time at
+which the page was rendered.
 """
 
 import uuid
@@ -81,7 +73,7 @@ _CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
 
 class Selection(NamedTuple):
-    """What a confirmation page showed. A small selection has `revisions`, and a large one has `query` instead."""
+    """What a confirmation page showed."""
 
     user: str
     verb: str
@@ -98,8 +90,6 @@ def _is_large(selection: Selection) -> bool:
 
 
 class BulkForm(forms.Form):
-    """Asks for the reason of a bulk action, and for the options that its verb has."""
-
     drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
     children = forms.BooleanField(
         label=_("Also cancel their children"),
@@ -127,11 +117,7 @@ class BulkForm(forms.Form):
 
 
 class BulkSelectionPages(OrbitModelAdmin):
-    """Adds bulk actions to the task admin.
-
-    The `…_selected` methods are the entries of the list's action menu. Django offers an entry with
-    `permissions=["x"]` only if `has_x_permission` returns True.
-    """
+    """Adds bulk actions to the task admin. The `…_selected` methods are the entries of the list's action menu."""
 
     @admin.action(description=_("Replay selected tasks"), permissions=["replay_many"])
     def replay_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
@@ -162,10 +148,9 @@ class BulkSelectionPages(OrbitModelAdmin):
         return operator_of_request(request).may(Right.CANCEL_MANY)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Task]:
-        """Returns the tasks of the operator's tenants.
+        """Restricts a confirmation page's tasks by queue instead of by namespace.
 
-        Other pages restrict tasks by namespace. A confirmation page restricts them by queue, because the indexes of
-        states begin with the queue. The database can then count a large backlog without reading the tasks' rows.
+        The indexes of states begin with the queue, so the database can count a large backlog without reading its rows.
         """
         is_confirmation = request.resolver_match is not None and request.resolver_match.url_name == _CONFIRMATION
         if is_confirmation and application_ids(request) is not None:
@@ -213,7 +198,6 @@ class BulkSelectionPages(OrbitModelAdmin):
         return self._confirmation(request, listing, form, selection)
 
     def _select(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> HttpResponse:
-        """Selects the tasks that match now, and shows the confirmation page with a new form."""
         user = operator_of_request(request).name
         key = str(uuid.uuid4())
         now_us = database_now_us()
@@ -237,8 +221,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         Each case filters by namespace or queue, so that the query can use an index that begins with that column.
         """
         action = _ACTIONS[verb]
-        # `candidates` is set if the list is filtered by a tag that many tasks have. Often only a few of those tasks are
-        # in the states. `in_states` then names their IDs, which makes the query faster without changing its result.
+        # For a tag with many tasks, `in_states` may name their IDs. That speeds up the query and keeps its result.
         in_states = listing.scan.candidates.in_states(action.STATES) if listing.scan.candidates else Q()
         tasks: QuerySet[Task] = listing.queryset.filter(in_states, action.ELIGIBLE).order_by()
         # If the list shows the dead letters, a replay uses their index too, as a dismissal always does.
@@ -250,17 +233,11 @@ class BulkSelectionPages(OrbitModelAdmin):
         return tasks.filter(queue_id__in=_queue_ids(request), state__in=sorted(action.STATES))
 
     def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
-        """Returns the tasks of a selection that is stored as a filter.
-
-        It excludes those that were submitted, or that ran or finished, after the page was rendered.
-        """
+        """Excludes the tasks that were submitted, or that ran or finished, after the page was rendered."""
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
-        # A cancel covers the tasks that existed then, "Run now" those that have not changed since, and a replay or a
-        # dismissal those that had finished.
         column = {BulkVerb.CANCEL: "created_at", BulkVerb.RUN_NOW: "updated_at"}.get(verb, "finished_at")
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
-        # A search tries its term as an ID, then as a handler, and so on, until one of these modes finds something. If
-        # another mode applies now than when the page was rendered, the operator has not seen its matches.
+        # If another search mode applies now than when the page was rendered, the operator has not seen its matches.
         return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
 
     def _store(
@@ -277,9 +254,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             if len(revisions) == bulk.SELECTED_MAX:
                 last_id, _revision = revisions[-1]
                 left_out = tasks.filter(task_id__gt=last_id).count()
-        # A cancel also applies to matching calls that are still in outboxes, if two conditions are met:
-        # - This request has the filters that the operator reviewed, which are in one of the selection's two fields.
-        # - Every filter can be checked when a task arrives (`covers_outboxes`).
+        # A cancel also covers calls in outboxes, but only with the filters that the operator has reviewed.
         has_reviewed_filters = request.GET.urlencode() in (selection.query, selection.listed_by)
         if form.verb is BulkVerb.CANCEL and has_reviewed_filters and covers_outboxes(request):
             return _store_cancel_by_filter(request, selection, form, dict(revisions), left_out)
@@ -288,7 +263,6 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _confirmation(
         self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
     ) -> HttpResponse:
-        """Renders the form, with the selected tasks counted by queue, handler and state, and a few samples."""
         is_cancel = form.verb is BulkVerb.CANCEL
         have_ended = form.verb in (BulkVerb.REPLAY, BulkVerb.DISMISS)
         columns = ["queue_id", "handler_id", "state"]
@@ -350,10 +324,8 @@ def _store_cancel_by_filter(
 ) -> str | None:
     """Stores a cancel of the selected tasks, and a standing cancel for the matching calls that are still in outboxes.
 
-    Canceling a task can submit its `on_failure` or `on_settled` task, which may match the same filters. Such follow-up
-    tasks are left out, because a repeated cancel would otherwise stop the reaction to the first one.
-
-    Returns the operation's ID. If all selected tasks are left out, it stores only the standing cancel and returns None.
+    Follow-up tasks of canceled tasks are left out, because a repeated cancel would otherwise stop the reaction to the
+    first one. If no task remains, it stores only the standing cancel, and returns None instead of the operation's ID.
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
     namespaces, standing_cancel = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
@@ -376,10 +348,7 @@ def _store_cancel_by_filter(
 def read_selected(
     request: HttpRequest, task_ids: list[str], *columns: str
 ) -> tuple[list[tuple[Any, ...]], list[tuple[str, str]]]:
-    """Returns a tuple of `columns` for every task, and the samples that the confirmation page lists.
-
-    The samples are the first `SAMPLES_SHOWN` tasks, each as its ID and the text of its call.
-    """
+    """Returns a tuple of `columns` for every task, and the ID and call of the first `SAMPLES_SHOWN`."""
     first_ids = task_ids[:SAMPLES_SHOWN]
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD), among=first_ids)
     rows: list[tuple[Any, ...]] = []
@@ -394,10 +363,7 @@ def read_selected(
 
 
 def _salt(request: HttpRequest) -> str:
-    """Returns the salt for signing a selection.
-
-    It differs on the page that includes delayed tasks, so that a form that left them out cannot confirm them.
-    """
+    # The page that includes delayed tasks has its own salt, so that a form that left them out cannot confirm them.
     return f"{SALT}.delayed" if includes_delayed(request) else SALT
 
 
@@ -415,17 +381,15 @@ def _without_risks(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any,
     interrupted = unsafe = 0
     for (*group, steps, retry_mode, attempts), tasks in counts.items():
         groups[tuple(group)] += tasks
-        if steps == Steps.OPEN:  # A step has begun and not ended.
+        if steps == Steps.OPEN:
             interrupted += tasks
-        # `steps` goes from NONE through SIGNALS and RECORDED to OPEN. Below RECORDED, the task has no completed steps,
-        # so a replay repeats all of its work.
+        # Without completed steps, a replay repeats all of the work.
         elif attempts and retry_mode != RetryMode.SAFE and steps < Steps.RECORDED:
             unsafe += tasks
     return groups, interrupted, unsafe
 
 
 def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
-    """Replaces the IDs in each (queue, handler, state, optional error code) group with what the table shows."""
     queue_ids = {queue_id for (queue_id, *_rest), _tasks in groups}
     queues = Queue.objects.select_related("namespace__application").in_bulk(queue_ids)
     handlers = Handler.objects.in_bulk({handler_id for (_queue_id, handler_id, *_rest), _tasks in groups})
@@ -443,11 +407,7 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
-    """Counts the unfinished children of these tasks that are not among them.
-
-    The children of a *flow* are not counted, because they are always canceled with it. A flow is the task that stands
-    for a chain, a group or a chord.
-    """
+    """Counts the unfinished children that are not among these tasks, except those of flows."""
     flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
     is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))
     children = Child.objects.filter(is_unfinished, ~Exists(flows), parent_id__in=task_ids)

@@ -1,10 +1,7 @@
 """Actions that cancel a task, its unfinished descendants, or both.
 
-Canceling a task cancels its descendants, unless the operator chooses otherwise. So the form counts the unfinished
-descendants and asks, and the result warns about any that remain. The count stops at a limit, so it may be incomplete.
-UNKNOWN descendants get a note of their own, because they stay unfinished after a cancel.
-
-A *flow* is the task that stands for a chain, a group or a chord. Its children, or parts, are always canceled with it.
+The count of descendants stops at a limit, so it may be incomplete. UNKNOWN descendants get a note of their own, because
+they stay unfinished after a cancel.
 """
 
 from django.utils.translation import gettext, ngettext
@@ -30,17 +27,14 @@ def _is_cancelable(task: Task) -> bool:
 
 
 def _may_have_children(descendants: Unfinished) -> bool:
-    """Returns whether there are descendants to cancel, or too many to rule that out."""
     return descendants.cancelable > 0 or not descendants.is_complete
 
 
 def _is_submitting_children(task: Task) -> bool:
-    """Returns whether the task is running and has children, so that it may submit more."""
     return task.state == TaskState.RUNNING and Child.objects.filter(parent_id=task.pk).exists()
 
 
 def _describe(descendants: Unfinished) -> str:
-    """Says how many descendants are unfinished."""
     count = descendants.cancelable
     if not descendants.is_complete:
         text = gettext("This task has too many descendants to count here. At least %(count)s are unfinished.")
@@ -72,10 +66,7 @@ def _children_canceled(count: int) -> str:
 
 
 class CancelForm(ReasonForm):
-    """Asks whether to cancel the children too, if the task may have any. A flow's parts are always canceled.
-
-    The page shows `caution` as a warning above the form.
-    """
+    """Asks whether to cancel the children too, if the task may have any."""
 
     field_order = ("children", "reason")
 
@@ -115,10 +106,8 @@ class CancelForm(ReasonForm):
     applies_to=lambda task: _is_cancelable(task) and task.state == TaskState.UNKNOWN,
 )
 def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
-    """Cancels the task, and warns about the descendants that stay unfinished."""
     principal = allowed(operator, Right.CANCEL, task)
     scope = Scope.TASK if data.get("children") == KEEP_CHILDREN else Scope.TREE
-    # `guarded` adds the actor and the revision that the form showed. The cancel is refused if the task has changed.
     cancel = Cancel(reason=data["reason"], scope=scope, **guarded(operator, data))
     descendants_canceled = cancel_task(principal, task.pk, cancel).descendants
     descendants = count_unfinished(task.pk)
@@ -137,7 +126,6 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 
 def _can_cancel_only_children(task: Task) -> bool:
-    """Returns whether the task itself can no longer be canceled, but may have descendants that can."""
     if not task.attempts or _is_cancelable(task):  # A task that never ran has no children.
         return False
     descendants = count_unfinished(task.pk)

@@ -24,16 +24,13 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 def answered_steps(task: Task) -> list[str]:
     """Returns the steps whose result an operator entered, newest first."""
-    if task.steps < Steps.RECORDED:  # The task has no completed step, which saves the query.
+    if task.steps < Steps.RECORDED:  # This saves the query.
         return []
-    # `decided_by` names the operator who entered the result.
     steps = Step.objects.filter(task_id=task.task_id, state=StepState.DONE, decided_by__isnull=False)
     return list(steps.order_by("-done_at").values_list("name", flat=True))
 
 
 class CorrectStepForm(ReasonForm):
-    """Asks for one of the steps whose result an operator entered, and for its new result."""
-
     field_order = ("step", "result", "reason")
 
     step = fields.Select(label=_("Step"))
@@ -44,7 +41,6 @@ class CorrectStepForm(ReasonForm):
 
     def clean(self) -> None:
         if {"step", "result"} <= self.cleaned_data.keys():
-            # This raises ValidationError if the result's JSON type differs from that of the same step in another task.
             check_step_result(self.target, self.cleaned_data["step"], self.cleaned_data["result"])
 
 
@@ -61,8 +57,7 @@ class CorrectStepForm(ReasonForm):
 )
 def _correct_step(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.RECONCILE, task)
-    # The correction is refused if the task has changed since the form was rendered. A correction does not change the
-    # task's revision, so the number of corrections is compared too.
+    # A correction does not change the task's revision, so the number of corrections is compared too.
     guard = {"corrections": seen_corrections(data), **guarded(operator, data)}
     correct_step(principal, task.pk, data["step"], data["result"], reason=data["reason"], **guard)
     return Outcome(_("The result was corrected. Retry or replay the task to continue with it."))

@@ -1,9 +1,4 @@
-"""Makes delayed tasks a separate choice on the page that runs tasks now.
-
-A *delayed* task is scheduled for later and has never started, unlike one that waits for a retry.
-
-The page has two URLs. One leaves delayed tasks out, and the other includes them. Both show when they are due.
-"""
+"""Gives the page that runs tasks now two URLs: one leaves delayed tasks out, and the other includes them."""
 
 from typing import Any, Final
 
@@ -15,7 +10,6 @@ from tasks_app.admin.display.columns import relative_time
 from tasks_app.domain.tasks.controls.run_now import IS_DELAYED
 from tasks_app.models import Task
 
-# The last part of each of the two URLs.
 WITHOUT_DELAYED: Final = "run-now"
 WITH_DELAYED: Final = "run-now-with-delayed"
 
@@ -26,7 +20,7 @@ def includes_delayed(request: HttpRequest) -> bool:
 
 def delayed_summary(request: HttpRequest, scheduled: QuerySet[Task], *, groups_max: int) -> dict[str, Any]:
     """Returns the number and due times of the delayed tasks by handler, and the URL of the other choice."""
-    by_handler = scheduled.filter(IS_DELAYED).values_list("handler__handler")  # the name in the `Handler` row
+    by_handler = scheduled.filter(IS_DELAYED).values_list("handler__handler")
     counted = by_handler.annotate(tasks=Count("*"), first=Min("available_at"), last=Max("available_at"))
     groups = [
         {"handler": handler, "tasks": tasks, "first": relative_time(first), "last": relative_time(last)}

@@ -1,7 +1,6 @@
 """Extends "Cancel all that match" to the tasks that are still in an outbox.
 
-Orbit cannot search an outbox, so `bulk_selection.py` also stores the list's filters as a *standing cancel*, which
-applies to each such task when it arrives (see `domain/tasks/cancels/standing_cancels.py`).
+Orbit cannot search an outbox, so the list's filters are also stored as a standing cancel.
 """
 
 from typing import Final
@@ -53,7 +52,6 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
     states, priorities, periods = (values_by_filter.pop(name, None) for name in ("state__exact", "urgency", "made"))
     # The filters above can have several values. Each of the remaining ones is a text field with one value.
     text_filters = {name: request.GET.get(name, "").strip() or None for name in values_by_filter}
-    # `start` and `end` are times in microseconds. Each is None if its filter is empty or invalid.
     start, end = (parse_time(text_filters.pop(name, None) or "") for name in ("created_from", "created_before"))
     if periods is not None:  # A task may be in any of the chosen periods, so the longest one sets the start.
         longest_seconds = max(CREATED_WITHIN_SECONDS[period] for period in periods)
@@ -74,7 +72,6 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
 
 
 def _filters(request: HttpRequest) -> dict[str, list[str]]:
-    """Returns the values of each filter in the query string, without empty ones."""
     return {
         name: list(filter(None, values))
         for name, values in request.GET.lists()

@@ -1,11 +1,4 @@
-"""Actions for a task that ended without success: run it again as a new task, or dismiss it.
-
-Retry takes one click. It delays the new task by a few seconds, during which Undo can cancel it. Replay first asks which
-recorded steps to keep. "Edit and replay" also changes the payload, and "Correct signal" changes a received signal.
-
-Each action calls the domain with the principal that `allowed` returns after checking the operator's permission and
-tenant. `data["key"]` is generated for each form, so that sending a form twice creates one task.
-"""
+"""Actions for a task that ended without success: run it again as a new task, or dismiss it."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -41,11 +34,7 @@ class EditingReplay(AdminAction):
 
 
 def _is_replayable(task: Task) -> bool:
-    """Returns whether the task ended without success, has not been replayed, and still has its payload.
-
-    A replay that was undone is not replayable. If A was retried as B and Undo canceled B, then A can be replayed again.
-    Replaying B too would do the work twice.
-    """
+    # If A was retried as B and Undo canceled B, A can be replayed again. Replaying B too would do the work twice.
     return not (task.replayed_as or task.erased_at) and task.state in REPLAYABLE and not replays.was_undone(task)
 
 
@@ -67,7 +56,6 @@ def _retry(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 
 def _can_be_undone(task: Task) -> bool:
-    """Returns whether this failed task has a replay that has never started."""
     replay = Task.objects.filter(task_id=task.replayed_as, state__in=sorted(NOT_STARTED), attempts=0)
     return task.state == TaskState.FAILED and task.replayed_as is not None and replay.exists()
 
@@ -102,7 +90,6 @@ def _replay_unchanged(operator: Operator, task: Task, data: FormData) -> Outcome
 def _replay(
     operator: Operator, task: Task, data: FormData, payload: str | None = None, signal: SignalCorrection | None = None
 ) -> Outcome:
-    """Creates the new task for all three replay forms. `payload` or `signal` replaces the original's, if given."""
     step_choice = data.get("steps")  # None if the form did not ask
     keeps_steps = step_choice != StepChoice.START_OVER
     receipt = replays.replay(
@@ -131,12 +118,10 @@ def _correct_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 
 def _has_editable_payload(task: Task) -> bool:
-    """Returns whether the task is replayable, and the form may show its whole payload."""
     return _is_replayable(task) and not task.is_sensitive and not hides_arguments(task.payload)
 
 
 def _has_correctable_signal(task: Task) -> bool:
-    """Returns whether the task is replayable, and has received a signal or timed out waiting for one."""
     return _is_replayable(task) and task.steps != Steps.NONE and bool(Records(task.pk).signals())
 
 
@@ -180,6 +165,5 @@ ACTIONS += [
     is_dangerous=True,
 )
 def _dismiss(operator: Operator, task: Task, data: FormData) -> Outcome:
-    # `guarded` adds the actor, and the revision that the form showed, which must still be the task's.
     replays.dismiss(allowed(operator, Right.DISMISS, task), task.pk, reason=data["reason"], **guarded(operator, data))
     return Outcome(_("The task was removed from the dead letters."))

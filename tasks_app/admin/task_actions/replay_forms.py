@@ -1,11 +1,7 @@
 """Forms of the replay actions. Each one says which recorded steps the new task skips and which it runs again.
 
-A replay normally inherits the original's completed steps and received signals (its `Records`), and does not repeat that
-work. The operator may instead run the repeatable steps again, or start over. Starting over also repeats the once-only
-steps, such as a payment, so it needs a confirmation.
-
-The base class sets `target` to the task and calls `prepare`, in which each form removes the fields that do not apply.
-The page shows `caution` as a warning above the form.
+A replay normally inherits the original's completed steps and received signals (its `Records`). Starting over repeats
+even the once-only steps, such as a payment, so it needs a confirmation.
 """
 
 from collections.abc import Sequence
@@ -67,8 +63,6 @@ def _caution(task: Task) -> str:
     if step := open_step(task):
         warning = _("The step “%(step)s” was interrupted and may have taken effect. The new task runs it again.")
         return warning % {"step": step}
-    # `steps` goes from NONE through SIGNALS and RECORDED to OPEN. Below RECORDED, the task has no completed steps, so
-    # the new task repeats all of its work.
     if task.attempts and task.retry_mode != RetryMode.SAFE and task.steps < Steps.RECORDED:
         return str(_("This task is not marked as safe to retry. Check that its last attempt left no side effects."))
     return ""
@@ -105,7 +99,6 @@ class ReplayForm(ReasonForm):
         self.fields["priority"].help_text = priority_help % {"priority": self.target.priority}
         records = Records(self.target.pk)
         has_children = records.has_children() or _has_children(self.target)
-        # `checked` is the checkbox that confirms starting over. It is needed only if that would repeat risky work.
         if repeated := _repeated_by_starting_over(records, has_children=has_children):
             self.fields["checked"].help_text = repeated
         else:
@@ -138,7 +131,6 @@ class ReplayForm(ReasonForm):
         return [*choices, (StepChoice.START_OVER.value, _("Start over. Discard all steps and signals."))]
 
     def steps_help(self, records: Records) -> str:
-        """Returns the help text of the field `steps`."""
         return sentences(
             _("If a signal was wrong or late, use “Correct signal” instead.") if records.signals() else None
         )
@@ -151,10 +143,7 @@ class ReplayForm(ReasonForm):
 
 
 def _call_format(payload: str) -> dict[str, str] | None:
-    """Returns the JSON type of each of the payload's members, such as `{"args": "array", "kwargs": "object"}`.
-
-    Returns None unless the payload has those two members, as the call of a Django task or an App task does.
-    """
+    """Returns the JSON type of each member, or None unless the payload is a call with `args` and `kwargs`."""
     document = parse_document(payload)
     members = document.members() if document.kind == "object" else {}
     kinds = {name: member.kind for name, member in members.items()}
@@ -180,8 +169,7 @@ class EditAndReplayForm(ReplayForm):
         if self.target.unique_key is not None:
             payload = self.fields["payload"]
             payload.help_text = sentences(payload.help_text, fields.UniqueKey.removal_notice)
-        # The checkbox `other_format` appears only when a submitted payload has another format than the original. So a
-        # new form lacks it, and `clean` removes it from a submitted form that does not need it.
+        # The checkbox appears only when a submitted payload has another format than the original (see `clean`).
         if not self.is_bound:
             del self.fields["other_format"]
 
@@ -208,8 +196,6 @@ class EditAndReplayForm(ReplayForm):
 
 
 class CorrectSignalForm(ReasonForm):
-    """Asks which signal to correct, and whether to replace its payload or to wait for it again."""
-
     field_order = ("signal", "correction", "payload", "steps", "reason")
 
     signal = fields.Select(label=_("Signal"))
@@ -249,10 +235,7 @@ class CorrectSignalForm(ReasonForm):
         self._signals = signals
 
     def _prepare_steps(self, records: Records, signal_names: Sequence[str]) -> None:
-        """Names the repeatable steps that may have used a wrong signal, or removes the question if there are none.
-
-        The operator has not chosen a signal yet, so this names the steps that completed after the oldest one.
-        """
+        # The operator has not chosen a signal yet, so this names the repeatable steps after the oldest one.
         affected = records.repeatable(after_signal=signal_names[0]) if signal_names else []
         if not affected:
             del self.fields["steps"]

@@ -1,9 +1,4 @@
-"""The Resolve action on a task's page, with which an operator decides the outcome of an UNKNOWN task.
-
-It has two forms: one asks about the whole task, and the other about an *open* step, which began and was interrupted.
-
-The domain calls this reconciliation. Both forms inherit the field `reason`, and their `target` is the task.
-"""
+"""The Resolve action on a task's page. One form asks about the whole task, and the other about an open step."""
 
 from django.utils.translation import gettext_lazy as _
 
@@ -26,8 +21,6 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 
 class ResolveTaskForm(ReasonForm):
-    """Asks whether the task succeeded, failed or had no effect."""
-
     field_order = ("decision", "result", "reason")
 
     decision = fields.Radios(
@@ -51,8 +44,6 @@ class ResolveTaskForm(ReasonForm):
 
 
 class ResolveStepForm(ReasonForm):
-    """Asks whether the interrupted step took effect, and for its result if it did."""
-
     field_order = ("decision", "result", "reason")
 
     decision = fields.Radios(
@@ -71,7 +62,6 @@ class ResolveStepForm(ReasonForm):
     def clean(self) -> None:
         data = self.cleaned_data
         if data.get("decision") == Decision.CONTINUE.value and "result" in data:
-            # This raises ValidationError if the result's JSON type differs from that of the same step in another task.
             check_step_result(self.target, self.step, data["result"])
         elif data.get("result"):
             self.add_error("result", _("Only a step that took effect has a result."))
@@ -101,12 +91,9 @@ class ResolveStepForm(ReasonForm):
     is_dangerous=True,
 )
 def _resolve(operator: Operator, task: Task, data: FormData) -> Outcome:
-    """Records the operator's decision from either form, and says what became of the task."""
     decision = Decision(data["decision"])
     step = open_step(task) if decision is Decision.CONTINUE else None
     verdict = Verdict(decision, data["reason"], result=data["result"], step=step)
-    # `allowed` checks the operator's permission and tenant. `guarded` adds the actor, and the revision that the form
-    # showed, so that the decision is refused if the task has changed.
     row = reconcile(allowed(operator, Right.RECONCILE, task), task.pk, verdict, **guarded(operator, data))
     messages = {
         TaskState.SUCCEEDED: _("Resolved. The task is marked as succeeded."),

@@ -1,10 +1,6 @@
 """The confirmation page for resolving the UNKNOWN tasks that match the task list's filters.
 
-The decision must cover only the tasks that the operator has reviewed, and only their current attempts. So the GET signs
-the ID and revision of each task into a hidden field of the form, and a task that has changed since is skipped.
-The POST stores a bulk operation (see `bulk_operations.py`).
-
-An *open* step is one that began and was interrupted, so that it may or may not have taken effect.
+The decision must cover only the attempts that the operator has reviewed, so a task that has changed since is skipped.
 """
 
 import uuid
@@ -65,8 +61,6 @@ class _Group(NamedTuple):
 
 
 class ResolveManyForm(forms.Form):
-    """Asks for one outcome for all selected tasks. If all have an open step, it does not offer success."""
-
     drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
     decision = fields.Radios(
         label=_("Outcome"),
@@ -83,7 +77,6 @@ class ResolveManyForm(forms.Form):
         super().__init__(*args, **kwargs)
         self.selection = selection
         task_ids = [*selection.waiting, *selection.automatic]
-        # `rows` has these columns of every task. `samples` has the IDs and calls of the first few.
         rows, self.samples = read_selected(request, task_ids, "task_id", "handler__handler", "queue_id")
         self.groups = _groups(task_ids, rows)
         if selection.automatic:
@@ -146,7 +139,6 @@ def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyFor
     """Selects the listed UNKNOWN tasks and returns their form. If not all fit, those that need an operator go first."""
     unknown = listing.queryset.filter(namespace_id__in=namespace_ids(request), attention="UNKNOWN")
     revisions = unknown.order_by("task_id").values_list("task_id", "revision")
-    # Orbit first asks workers what happened. A task waits for an operator only if no such inquiry is under way.
     is_waiting = needs_person(database_now_us())
     waiting = dict(revisions.filter(is_waiting)[:FORM_TASKS_MAX])
     automatic = dict(revisions.exclude(is_waiting)[: FORM_TASKS_MAX - len(waiting)])
@@ -173,7 +165,6 @@ def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
 
 
 def _store(request: HttpRequest, form: ResolveManyForm) -> str:
-    """Stores the bulk operation, which the servers then run, and returns its ID."""
     selection, entered = form.selection, form.cleaned_data
     return bulk.confirm(
         operator_of_request(request),

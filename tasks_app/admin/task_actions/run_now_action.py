@@ -27,7 +27,5 @@ def _is_delayed_or_retrying(task: Task) -> bool:
     applies_to=_is_delayed_or_retrying,
 )
 def _run_now(operator: Operator, task: Task, data: FormData) -> Outcome:
-    # `allowed` checks the operator's permission and tenant. `guarded` adds the actor, and the revision that the form
-    # showed, so that the action is refused if the task has changed.
     run_now(allowed(operator, Right.RUN_NOW, task), task.pk, reason=data["reason"], **guarded(operator, data))
     return Outcome(_("The task is due now."))

@@ -19,13 +19,11 @@ from tasks_app.models import Task, Wait
 from tasks_app.shared.declarations import printable_fault
 from tasks_app.states import TaskState
 
-# The action is refused if the task's state, as `seen_state` describes it, has changed while the form was open. Signals
-# have no admin permission of their own, and use the one for resolving unknown outcomes.
+# Signals have no admin permission of their own, and use the one for resolving unknown outcomes.
 ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 
 def awaited_signals(task: Task) -> list[str]:
-    """Returns the names of the signals that the task is waiting for."""
     if task.state != TaskState.SCHEDULED:
         return []
     # A task's `Wait` row can be left from an earlier attempt, so only that of the latest attempt counts.
@@ -34,8 +32,6 @@ def awaited_signals(task: Task) -> list[str]:
 
 
 class SignalForm(ReasonForm):
-    """Asks for a signal's name and payload, and suggests the first name that the task is waiting for."""
-
     field_order = ("name", "payload", "reason")
 
     name = fields.Text(label=_("Signal"), max_length=limits.SIGNAL_NAME_LENGTH_MAX)
@@ -63,13 +59,10 @@ class SignalForm(ReasonForm):
     applies_to=lambda task: bool(awaited_signals(task)),
 )
 def _send_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
-    """Sends the signal, and warns if the task is waiting for other ones."""
-    # `allowed` checks the operator's permission and tenant, and returns the principal as which the domain is called.
     principal, name = allowed(operator, Right.RECONCILE, task), data["name"]
     if fault := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
         raise InvalidArgument.field("name", fault)
     awaited = awaited_signals(task)  # read first, because the signal may end the wait
-    # `key` is a hidden field of every action's form. As the idempotency key, it makes a repeated POST harmless.
     signal(principal, task.pk, name, data["payload"], key=data["key"], reason=data["reason"], actor=operator.actor)
     if awaited and name not in awaited:
         message = _("The signal “%(name)s” was stored, but the task is still waiting for %(names)s.")

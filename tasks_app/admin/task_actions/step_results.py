@@ -37,7 +37,7 @@ def example_result(task: Task, name: str) -> str | None:
 
 
 def check_step_result(task: Task, name: str, result: str | None) -> None:
-    """Rejects a result whose JSON type differs from that of the same step in another task."""
+    """Raises ValidationError if the result's JSON type differs from that of the same step in another task."""
     example = example_result(task, name)
     # Both are JSON texts. A null is compatible with any type, and `result` is None if the field was left empty.
     if example is None or "null" in (example, result):

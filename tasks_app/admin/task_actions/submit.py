@@ -47,12 +47,6 @@ def _milliseconds(seconds: int | None) -> int | None:
 
 
 class SubmitForm(CreateForm):
-    """Asks for a task's queue, handler, payload and options.
-
-    The base class calls `prepare`, and reads three attributes: `side_by_side` groups fields into rows, `advanced`
-    fields start collapsed, and `domain_fields` maps the field that a domain error names to the form's field.
-    """
-
     side_by_side = (
         ("priority", "delay"),
         ("max_attempts", "attempt_timeout"),
@@ -175,7 +169,6 @@ class SubmitForm(CreateForm):
             self.add_error("unique_key", _("A debounced task cannot also have a unique key."))
 
     def _choose_version(self, data: dict[str, Any]) -> None:
-        """Fills in the handler's version if it has only one, and otherwise asks for it."""
         versions = handler_versions(data["queue"], data["handler"]) or [DEFAULT_VERSION]
         if len(versions) == 1:
             data["handler_version"] = versions[0]
@@ -224,7 +217,6 @@ def _request(data: FormData) -> SubmitRequest:
 def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
     principal = allowed(operator, Right.SUBMIT_TASK, data["queue"])
     request = _request(data)
-    # `data["key"]` is a hidden field that is generated for each form, so that sending a form twice creates one task.
     key = check_idempotency_key([data["idempotency_key"] or f"admin-{data['key']}"])
     # This must come first, because accepting the task makes its handler known.
     warning = new_handler_warning(principal.namespace_id, request)

@@ -33,8 +33,7 @@ _CELERY_REFERENCE_LENGTH: Final = 32  # the length of the task's reference, whic
 class BoundedJson(fields.Json):
     """A JSON field that has the same limits of size and depth as the HTTP API.
 
-    The API limits the depth of a whole request. `level` says how deep this value would be nested in such a request, and
-    is subtracted from that limit.
+    The API limits the depth of a whole request. `level` says how deep this value would be nested in one.
     """
 
     def __init__(self, *, bytes_max: int, level: int = 1, rows: int = 3, **kwargs: Any) -> None:
@@ -44,11 +43,7 @@ class BoundedJson(fields.Json):
         self._stored: str | None = None
 
     def edit(self, stored: str, *, shown: str | None = None) -> str:
-        """Remembers the stored document that the field edits, and returns the field's initial text, indented.
-
-        That text is `shown` if it is given, and otherwise `stored`. It is not indented if it would then exceed the size
-        limit, so that the form can still be submitted.
-        """
+        """Remembers the stored document, and returns the initial text, indented unless that exceeds the size limit."""
         self._stored = stored
         text = stored if shown is None else shown
         indented = pretty_print(text)
@@ -72,10 +67,7 @@ class BoundedJson(fields.Json):
         return text
 
     def _without_indentation(self, text: str) -> str:
-        """Removes the indentation that `edit` has added.
-
-        If only whitespace differs, it returns the stored text itself, so that the document counts as not edited.
-        """
+        # If only whitespace differs, this returns the stored text itself, so that the document counts as not edited.
         if self._stored is None:
             return text
         compacted = compact(text)
@@ -106,8 +98,7 @@ def check_priority(priority: int | None, namespace: Namespace) -> None:
 def lacks_celery_message(handler_version: str | None, payload: str | None) -> bool:
     """Returns whether the handler is a Celery task and the payload is not a Celery message.
 
-    A Celery worker would fail such a task with INVALID_PAYLOAD. A message that an operator has copied from another task
-    does run, so forms accept it.
+    A Celery worker would fail such a task with INVALID_PAYLOAD. A message copied from another task does run.
     """
     if handler_version != celery_calls.VERSION:
         return False
@@ -119,24 +110,18 @@ def lacks_celery_message(handler_version: str | None, payload: str | None) -> bo
 
 
 def listed(names: Sequence[str]) -> str:
-    """Joins the first names, and counts the rest."""
     first = ", ".join(f"“{name}”" for name in names[:NAMES_LISTED_MAX])
     more = len(names) - NAMES_LISTED_MAX
     return first if more <= 0 else _("%(names)s and %(count)s more") % {"names": first, "count": more}
 
 
 def sentences(*parts: StrOrPromise | None) -> str:
-    """Joins the parts with spaces, and leaves out the empty ones."""
     return " ".join(str(part) for part in parts if part)
 
 
 def seen_state(task: Task) -> str:
-    """Returns the state that an action's form records, such as "FAILED · corrected 1 · 7".
-
-    The last number is the revision. An action is refused if this text has changed since the form was rendered.
-    """
+    """Returns the text of `seen`, such as "FAILED · corrected 1 · 7". The last number is the revision."""
     # Correcting a step's result does not change the revision, so the text also counts the corrections.
-    # Only a failed task can be corrected, and only if it has recorded steps, which the values from RECORDED up mean.
     is_correctable = task.state == TaskState.FAILED and task.steps >= Steps.RECORDED
     corrections = count_corrections(task.task_id) if is_correctable else 0
     corrected = f" · corrected {corrections}" if corrections else ""
@@ -144,16 +129,12 @@ def seen_state(task: Task) -> str:
 
 
 def seen_corrections(data: FormData) -> int:
-    """Returns the number of step corrections that `seen_state` recorded when the form was rendered."""
     match = re.search(r"corrected (\d+)", data["seen"])
     return int(match[1]) if match else 0
 
 
 def guarded(operator: Operator, data: FormData) -> dict[str, Any]:
-    """Returns the `actor` argument of a domain function, and the `revision` that it checks on the locked row.
-
-    The revision is the last word of the hidden field `seen`, which `seen_state` filled when the form was rendered.
-    """
+    """Returns the `actor` argument of a domain function, and the `revision` that it checks on the locked row."""
     return {"revision": int(data["seen"].rpartition(" ")[2]), "actor": operator.actor}
 
 
@@ -162,7 +143,6 @@ def is_dead_letter(task: Task) -> bool:
 
 
 def open_step(task: Task) -> str | None:
-    """Returns the name of the step that has begun and not ended, if any."""
     if task.steps != Steps.OPEN:
         return None
     return Step.objects.filter(task_id=task.task_id, state=StepState.OPEN).values_list("name", flat=True).first()

@@ -1,7 +1,4 @@
-"""Serves the page that groups dead letters by queue, handler and error code.
-
-A *dead letter* is a failed task that has been neither replayed nor dismissed.
-"""
+"""Serves the page that groups dead letters by queue, handler and error code."""
 
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
@@ -19,8 +16,6 @@ from tasks_app.instants import to_datetime
 
 
 class DeadLetterPages(BulkSelectionPages):
-    """Serves the page of dead letters. Its base class serves the confirmation page of bulk actions."""
-
     def routes(self) -> list[Route]:
         return [("dead-letters/", self.groups_view, "tasks_app_dead_letters"), *super().routes()]
 

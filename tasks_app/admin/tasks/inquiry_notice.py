@@ -19,13 +19,9 @@ class InquiryNotice(NamedTuple):
 
 
 def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
-    """Returns the status of the task's inquiry, and the worker's answer.
-
-    Returns None if no worker has been or will be asked about the current unknown outcome.
-    """
-    # An inquiry without `due_at` is over, and is normally not shown. The exception is one that still has `asked_at`:
-    # Orbit has asked, and has left the outcome to an operator. That exception does not apply to the kind RESTORED,
-    # which is the inquiry after a restore from a backup.
+    """Returns None if no worker has been or will be asked about the current unknown outcome."""
+    # An inquiry without `due_at` is over. It is still shown if Orbit has asked and left the outcome to an operator,
+    # unless it followed a restore from a backup.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:

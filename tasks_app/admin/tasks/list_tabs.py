@@ -1,8 +1,4 @@
-"""Builds the tabs of the task list, and counts their tasks.
-
-Each tab is a link that sets one of the list's filters: `state__exact`, `attention` (dead letters or unknown outcomes)
-or `question` (other conditions, such as waiting for a retry).
-"""
+"""Builds the tabs of the task list, each of which is a link that sets one filter, and counts their tasks."""
 
 from collections.abc import Sequence, Set
 from typing import Any, Final, NamedTuple
@@ -50,7 +46,6 @@ class Tab(NamedTuple):
 def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
     """Returns the tabs. Each tab's link replaces the current tab's URL parameters, and keeps all other filters."""
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
-    # In `get_query_string`, the value None removes a parameter.
     # The filter for one incident selects only UNKNOWN tasks, so it is removed too.
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
     other_filters = change_list.get_filters_params().keys() - cleared.keys()
@@ -62,11 +57,7 @@ def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
 
 
 def _totals(request: HttpRequest, search: str, filters: Set[str]) -> Sequence[str | None]:
-    """Returns the `total` of each tab for a list with this search term and these filter parameters.
-
-    Tabs have counts only where an index can supply them. That requires a list without a search. It may be filtered by
-    namespace and queue, or by namespace and tag.
-    """
+    # Tabs have counts only where an index can supply them: without a search, by namespace and either queue or tag.
     if search:
         return [None] * len(_TABS)
     tag = request.GET.get(TagFilter.parameter_name, "").strip()
@@ -87,7 +78,6 @@ def _totals(request: HttpRequest, search: str, filters: Set[str]) -> Sequence[st
 
 
 def _tag_total(params: dict[str, str], counts: tag_counts.TagCounts) -> str:
-    """Formats the number of a tag's tasks in the tab with these URL parameters."""
     match params:
         case {"question": "retrying"}:
             count = counts.retrying

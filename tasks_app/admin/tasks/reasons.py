@@ -1,18 +1,7 @@
 """Explains why a task is waiting: a full sentence for its page, and a short phrase for lists.
 
-For a task's page, the domain finds the reason (a `Waiting`), and `sentence` words it. A list explains many tasks at
-once with `phrases`, which works out the reasons of SCHEDULED tasks here, in one query.
-
-A task is SCHEDULED for one of these reasons:
-
-- It is behind an earlier task of its sequence.
-- It waits for a retry. Its column `lane` is then BACK_OFF.
-- It has snoozed, which uses the same lane.
-- It is delayed.
-- It is *suspended*: its own code waits for a signal, child tasks or the end of a sleep.
-
-The task's `Wait` row says what a suspended task waits for. A snooze or a requested retry also writes that row. The row
-stays after the wait has ended, so it applies only if its `attempt` is the task's latest.
+A suspension, a snooze and a requested retry each write the task's `Wait` row. The row stays after the wait has ended,
+so it applies only if its `attempt` is the task's latest.
 """
 
 import json
@@ -89,7 +78,7 @@ def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
 
 
 def suspended_ids(tasks: Sequence[Task]) -> set[str]:
-    """Returns the IDs of the tasks that wait for a signal, child tasks or a sleep. Makes at most one query."""
+    """Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED and task.lane != Lane.BACK_OFF]
     attempts = {task.task_id: task.attempts for task in scheduled if task.attempts}
     waits = Wait.objects.filter(pk__in=list(attempts)).values_list("pk", "attempt")
@@ -97,7 +86,6 @@ def suspended_ids(tasks: Sequence[Task]) -> set[str]:
 
 
 def _with_exact_times(detail: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the details of a reason, with its times formatted for display."""
     formatted = dict(detail)
     for name, value in detail.items():
         if name.endswith("_at") and isinstance(value, int):
@@ -106,7 +94,6 @@ def _with_exact_times(detail: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _ready_phrase(waiting: Waiting) -> str:
-    """Says in a few words what keeps a READY task from starting."""
     texts = {
         Reason.YIELD_DELAY: _("Yielded to a higher priority"),
         Reason.QUEUE_PAUSED: _("Queue paused"),
@@ -136,11 +123,7 @@ def _sequence_wait(detail: Mapping[str, Any]) -> str:
 
 
 def _queue_position(detail: Mapping[str, Any]) -> str:
-    """Returns the sentence about the tasks that are ahead of this one.
-
-    If `scope` is "key", only the tasks with the same fairness key were counted. `more` means that the count reached its
-    limit.
-    """
+    # With the `scope` "key", only tasks with the same fairness key were counted. `more` marks a capped count.
     counts_whole_queue = detail.get("scope") != "key"
     if counts_whole_queue:
         if detail.get("more"):
@@ -156,7 +139,6 @@ def _queue_position(detail: Mapping[str, Any]) -> str:
 
 
 def _phrase(task: Task, wait: Wait | None, *, is_snoozed: bool) -> str:
-    """Says in a few words what a SCHEDULED task waits for. `wait` may be left from an earlier attempt."""
     if is_behind(task):
         return _("Waiting for earlier tasks of its sequence")
     due = {"time": exact_time(task.available_at)}
@@ -174,7 +156,6 @@ def _phrase(task: Task, wait: Wait | None, *, is_snoozed: bool) -> str:
 
 
 def _suspension(detail: Mapping[str, Any]) -> str:
-    """Says which signals, child tasks or time a suspended task waits for."""
     sentences = []
     if detail.get("signals"):
         sentences.append(_("Waiting for signal %(names)s.") % {"names": _quoted(detail["signals"])})

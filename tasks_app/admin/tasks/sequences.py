@@ -1,7 +1,7 @@
 """Serves the page of halted sequences, and builds what a task's page shows of its sequence.
 
-The *head* of a sequence is its first task. If the head fails, the sequence is *halted* until an operator replays or
-dismisses it, unless the task has `sequence_on_failure="continue"`.
+If its head fails, a sequence is *halted* until an operator replays or dismisses that task, unless the task has
+`sequence_on_failure="continue"`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,16 +36,14 @@ _HEAD_ACTIONS: Final = {"replay": Right.REPLAY, "dismiss": Right.DISMISS}
 
 
 class HaltedSequencePages(OrbitModelAdmin):
-    """Serves the page of halted sequences, with buttons that replay or dismiss the task that halts each."""
-
     def routes(self) -> list[Route]:
         return [("halted-sequences/", self.halts_view, "tasks_app_halted_sequences"), *super().routes()]
 
     def halts_view(self, request: HttpRequest) -> HttpResponse:
-        self.authorize(request)  # requires the permission to view tasks
+        self.authorize(request)
         now_us, operator = database_now_us(), operator_of_request(request)
         page = Paginator(halts.of_tenants(application_ids(request)), ROWS_PER_PAGE).get_page(request.GET.get("page"))
-        page_halts = halts.with_counts(page)  # each halt of this page, with the number of tasks that wait behind it
+        page_halts = halts.with_counts(page)
         heads = _rows([halt.head_id for halt in page_halts], may_read=operator.may(Right.READ_PAYLOAD))
         actions = [name for name, right in _HEAD_ACTIONS.items() if operator.may(right)]
         rows = [
@@ -65,7 +63,6 @@ class HaltedSequencePages(OrbitModelAdmin):
 
 
 def places(namespace_ids: Sequence[str], key: str) -> QuerySet[SequencePlace]:
-    """Returns the rows that give tasks their positions in the sequences with this key."""
     return SequencePlace.objects.filter(
         sequence_id__in=[sequence_id(namespace_id, key) for namespace_id in namespace_ids]
     )
@@ -97,7 +94,7 @@ def _rows(task_ids: Sequence[str], *, may_read: bool) -> dict[str, dict[str, Any
     """Maps each task's ID to the cells of its table row."""
     selected = with_ids(Task, task_ids).prefetch_related("handler", "namespace__application")
     tasks = list(calls.with_payload_start(selected, may_read=may_read))
-    suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
+    suspended = suspended_ids(tasks)
     ready_reasons = held_back_by(tasks)
     return {
         task.pk: {

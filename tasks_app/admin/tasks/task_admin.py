@@ -1,9 +1,4 @@
-"""Registers the admin pages of tasks, attempts, events and idempotency records.
-
-Beyond Django's options, these classes use some of `OrbitModelAdmin`. `tenant_path` is the lookup for a row's namespace.
-`unindexed_search` names the search fields that need a scan. `hidden_fields` are never shown. `payload_fields`, and the
-JSON members in `payload_members`, need the permission to read payloads.
-"""
+"""Registers the admin pages of tasks, attempts, events and idempotency records."""
 
 from typing import Any
 
@@ -44,10 +39,6 @@ class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages,
                               bulk/<action>/       the confirmation that replays, dismisses, cancels or runs many tasks
         HaltedSequencePages   halted-sequences/    sequences that a failed task has halted
 
-    Reconciliation is called "Resolve" on these pages. It is in `admin/task_actions/`: `resolve_actions.py` resolves one
-    task, and `resolve_selection.py` resolves many. The rules are in `domain/tasks/unknown/reconciliation.py`, which the
-    HTTP API also uses.
-
     `UnknownOutcomePages` must come before `DeadLetterPages`, because `bulk/<action>/` also matches `bulk/resolve/`.
     """
 
@@ -73,7 +64,6 @@ class _TaskRecordAdmin(OrbitModelAdmin):
         return tuple(task if name == "task_link" else name for name in super().get_list_display(request))
 
     def complete(self, rows: list[Any]) -> None:
-        """Adds the name of its task's handler to each row of a page."""
         tasks = Task.objects.filter(pk__in={row.task_id for row in rows} - {None})
         handlers = {task.pk: task.handler.handler for task in tasks.only("handler").prefetch_related("handler")}
         for row in rows:
@@ -97,10 +87,7 @@ class AttemptAdmin(_TaskRecordAdmin):
     finished = columns.time_column("finished_at", _("finished at"))
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """Returns the fields to show, without an empty result.
-
-        An empty one would suggest that the attempt returned nothing, although the result is stored with the task.
-        """
+        """Hides an empty result, which would suggest that the attempt returned nothing, although the task has it."""
         has_no_result = obj is not None and obj.result is None
         return [name for name in super().get_fields(request, obj) if not (name == "result" and has_no_result)]
 
@@ -138,9 +125,6 @@ class IdempotencyRecordAdmin(_TaskRecordAdmin):
     key = columns.text_column("idempotency_key", _("idempotency key"))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Returns the conditions that find a record by its key or ID.
-
-        The first also names the namespaces and operations, because the index of keys starts with those columns.
-        """
+        """Names the namespaces and operations too, because the index of keys starts with those columns."""
         by_key = Q(namespace_id__in=namespace_ids(request), operation__in=Operation.values, idempotency_key=term)
         return [by_key, Q(record_id=term)]

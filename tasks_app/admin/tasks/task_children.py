@@ -28,10 +28,7 @@ def children_address(task_id: str) -> str:
 
 
 def child_caption(child: Any) -> str:
-    """Returns a caption that tells a child from its siblings: its arguments, or otherwise its ID.
-
-    Idempotency keys would not help, because those of children are usually generated.
-    """
+    """Tells a child from its siblings by its arguments or ID, because its idempotency key is usually generated."""
     return calls.arguments_text(child.payload_start) or str(child.task_id)
 
 
@@ -80,11 +77,7 @@ class Children:
         return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
 
     def _read(self, counts: dict[TaskState, int], offset: int, limit: int) -> list[Task]:
-        """Reads `limit` children after skipping `offset`, in a list that is sorted by state as `counts` is.
-
-        Each state has its own query. For example, with 30 failed and 100 running children, the offset 50 skips all
-        failed children and the first 20 running ones.
-        """
+        """Reads `limit` children after skipping `offset`, sorted by state as `counts` is, with a query per state."""
         task_ids: list[str] = []
         for state, count in counts.items():
             rows_to_read = min(count - offset, limit - len(task_ids))

@@ -50,8 +50,6 @@ class ExportForm(forms.Form):
 
 
 class TaskExport(OrbitModelAdmin):
-    """Serves the export page of the task list."""
-
     def routes(self) -> list[Route]:
         return [*super().routes(), ("export/", self.export_view, "tasks_app_task_export")]
 
@@ -61,7 +59,7 @@ class TaskExport(OrbitModelAdmin):
         with_payloads = form.is_valid() and form.cleaned_data["with_payloads"]
         self.authorize(request, Right.EXPORT_TASKS, *([Right.READ_PAYLOAD] if with_payloads else []))
         operator, change_list = operator_of_request(request), self.change_list(request)
-        if not form.is_valid() or change_list.scan.errors:  # `scan.errors` are invalid filter values.
+        if not form.is_valid() or change_list.scan.errors:
             if not operator.may(Right.READ_PAYLOAD):
                 del form.fields["with_payloads"]
             return self.render(request, "task_export.html", _("Export tasks"), form=form, cl=change_list)
@@ -121,9 +119,6 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
 
 
 def _by_pk(model: Any, tasks: list[dict[str, Any]], foreign_key: str, *columns: str) -> dict[Any, list[Any]]:
-    """Reads the rows of `model` that the tasks refer to, and returns them as primary key -> values of `columns`.
-
-    `foreign_key` names the tasks' foreign key, such as "queue_id".
-    """
+    """Maps the primary key of each row of `model` that the tasks refer to, to its values of `columns`."""
     rows = model.objects.filter(pk__in={task[foreign_key] for task in tasks} - {None})
     return {pk: values for pk, *values in rows.values_list("pk", *columns)}

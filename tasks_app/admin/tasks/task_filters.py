@@ -1,13 +1,7 @@
 """Defines the filters of the task list.
 
-The table can be very large, so a list *scans* it: each page checks its filters on a limited number of tasks, in the
-order of their IDs (see `lists/paging.py`). A scan could need many pages to reach a few old matches. Besides returning
-its condition, a filter therefore tells the list where to look, if it can:
-
-- If one part of an index has all matches, `_in_index` makes the list read only that part.
-- If the condition names the matching IDs, `mark_indexed` makes the list skip the scan.
-- If all matches lie in a range of IDs, `within_keys` limits the scan to that range. IDs begin with their time, so a
-  range of creation times is also a range of IDs.
+A scan could need many pages to reach a few old matches. So a filter also tells the list where to look, if it can: in
+one part of an index (`_in_index`), at IDs that it names (`mark_indexed`), or in a range of IDs (`within_keys`).
 """
 
 from abc import abstractmethod
@@ -69,7 +63,7 @@ def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
 def _queue_ids(request: HttpRequest) -> list[str]:
     """Returns the IDs of the queues that the list covers.
 
-    The indexes that contain the state begin with the queue, so a condition on the state must name the queues too.
+    The indexes that contain the state begin with the queue, so a condition on the state must name these queues.
     """
     namespaces = listed_namespace_ids(request)
     queues = Queue.objects.all() if namespaces is None else Queue.objects.filter(namespace_id__in=namespaces)
@@ -90,13 +84,11 @@ def _has_many_entries(index: str, scope: Q) -> bool:
 
 
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
-    """Returns a function that builds the condition for one state. If few tasks have it, an index finds them."""
-
     def condition(request: HttpRequest) -> Q:
         in_state = Q(queue_id__in=_queue_ids(request), state=state)
         if _has_many_entries("task_in_state", in_state):
             return Q(state=state)
-        return _in_index(request, "task_in_state", in_state)  # A scan could take many pages to reach a few old tasks.
+        return _in_index(request, "task_in_state", in_state)
 
     return condition
 
@@ -108,8 +100,6 @@ class StateFilter(ConditionFilter):
 
 
 def _needing_attention(attention: str) -> Callable[[HttpRequest], Q]:
-    """Returns a function that builds the condition for dead letters ("DEAD") or unknown outcomes ("UNKNOWN")."""
-
     def condition(request: HttpRequest) -> Q:
         namespaces = listed_namespace_ids(request) or namespace_ids(request)
         return _in_index(request, "task_needing_attention", Q(namespace_id__in=namespaces, attention=attention))
@@ -127,7 +117,6 @@ class AttentionFilter(ConditionFilter):
 
 
 def _leased(request: HttpRequest) -> Q:
-    """Returns the condition for tasks that are reserved or running."""
     return _in_index(request, "task_to_claim", Q(queue_id__in=_queue_ids(request), state__in=sorted(LEASED)))
 
 
@@ -136,15 +125,11 @@ def _slow(request: HttpRequest) -> Q:
 
 
 def _late(request: HttpRequest) -> Q:
-    """Returns the condition for tasks that have been ready for `LONG_SECONDS` without a worker taking them."""
     return Q(_in_state(TaskState.READY)(request), available_at__lt=seconds_ago(LONG_SECONDS))
 
 
 def _retrying(request: HttpRequest) -> Q:
-    """Returns the condition for tasks that are waiting for a retry.
-
-    Every kind of retry waits in the lane BACK_OFF. Delayed tasks and waiting workflows do not.
-    """
+    # Every kind of retry waits in the lane BACK_OFF. Delayed tasks and waiting workflows do not.
     retrying = Q(state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
     in_queues = Q(retrying, queue_id__in=_queue_ids(request))
     tasks = using_index(Task.objects.filter(in_queues), "task_to_claim")
@@ -157,13 +142,12 @@ def _retrying(request: HttpRequest) -> Q:
     if len(task_ids) <= search.INLINE_MAX:
         mark_indexed(request)
         return Q(retrying, pk__in=task_ids)
-    if id_range := search.span_of(tasks):  # None if there are too many tasks to find the lowest and highest ID
+    if id_range := search.span_of(tasks):
         return _in_index(request, "task_to_claim", in_queues) & within_keys(request, Q(pk__range=id_range))
     return retrying  # There are too many to sort, so the list scans.
 
 
 def _overdue(request: HttpRequest) -> Q:
-    """Returns the condition for tasks that a sweep should have changed, at `wake_at`, over `LATE_SECONDS` ago."""
     # The index begins with the application, so the query names all of them for an operator who is not restricted.
     applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
     overdue = Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
@@ -222,7 +206,7 @@ class FairnessKeyFilter(NameFilter):
 
     def condition(self, request: HttpRequest, name: str) -> Q:
         if not key_links.is_valid(name):
-            return reject(request, key_links.invalid_key_message())  # shows the error, and matches nothing
+            return reject(request, key_links.invalid_key_message())
         # The state comes before the key in the index, so the query names the filtered states, or else all of them.
         states = [state for state in TaskState if state in request.GET.getlist(StateFilter.parameter_name)]
         of_key = Q(queue_id__in=_queue_ids(request), state__in=states or list(TaskState), fairness_key=name)
@@ -231,7 +215,7 @@ class FairnessKeyFilter(NameFilter):
         # The index does not sort by ID, so the list scans. The key's tasks may all be old, so the scan is limited to
         # their range of IDs.
         id_range = search.span_of(using_index(Task.objects.filter(of_key), _KEY_INDEX))
-        if id_range is None:  # There are too many tasks to find the lowest and highest ID.
+        if id_range is None:
             return Q(fairness_key=name)
         return Q(fairness_key=name) & within_keys(request, Q(pk__range=id_range))
 
@@ -262,7 +246,7 @@ class _TimeFilter(NameFilter):
     """A field for a date and time, which subclasses turn into one end of a range."""
 
     def choices(self, changelist: Any) -> Iterator[dict[str, Any]]:
-        """Turns the text field into a date picker that names the time zone. Django calls this to render the filter."""
+        """Turns the text field into a date picker that names the time zone."""
         for choice in super().choices(changelist):
             field: forms.Field = choice["form"].fields[self.parameter_name]
             field.label = f"{self.title} ({timezone.get_current_timezone_name()})"
@@ -299,7 +283,6 @@ class CreatedBeforeFilter(_TimeFilter):
 
 
 def _created_from(request: HttpRequest, at_us: int) -> Q:
-    """Returns the condition for tasks created since `at_us`. `id_floor` is the lowest possible ID at that time."""
     return within_keys(request, Q(pk__gte=id_floor(at_us))) & Q(created_at__gte=at_us)
 
 
@@ -319,15 +302,11 @@ class PayloadFilter(NameFilter):
         return self.is_allowed
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        # `name` is the text that the operator has typed.
         return payload_contains(name) & payload_search_range(request)
 
 
 def payload_search_range(request: HttpRequest) -> Q:
-    """Returns a condition that limits a payload search to one day, and adds a note about that to the page.
-
-    The condition is empty if a filter already sets the earliest creation time.
-    """
+    """Limits a payload search to one day and says so on the page, unless a filter sets the earliest creation time."""
     if any(request.GET.get(start.parameter_name, "").strip() for start in (CreatedFilter, CreatedFromFilter)):
         return Q()
     end_us = parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))

@@ -1,10 +1,6 @@
 """Serves the task list, with its columns, tabs, filters and search.
 
-The list adapts to what it shows. `get_list_display` chooses the columns for the states that the filters allow. After
-Django has loaded the page, `changelist_view` removes empty columns, and offers only the bulk actions that can apply.
-
-The columns read attributes that `Task` does not have. `page_rows` and `complete` add most of them, and the change list
-adds `listed_at_us`, the database's current time.
+The columns read attributes that `Task` does not have. `page_rows`, `complete` and the change list add them.
 """
 
 from typing import Any, Final
@@ -50,8 +46,6 @@ _BULK_ACTIONS: Final = (
 
 
 class TaskList(OrbitModelAdmin):
-    """Serves the task list, which is the admin's change list."""
-
     list_per_page = 25  # The theme renders two widget templates per row, which takes longer than the queries.
     list_select_related = ("queue__namespace__application", "handler")
     list_filter = (
@@ -81,11 +75,7 @@ class TaskList(OrbitModelAdmin):
         return task_search.search_modes(request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
-        """Returns the rows that a page must scan if no index answers its filters: those of the listed namespaces.
-
-        The index `task_in_namespace` sorts each namespace separately. With several namespaces, the change list finds
-        the end of its scan in each of them, using the conditions in `parts`.
-        """
+        """Scans only the listed namespaces. The index `task_in_namespace` sorts each of them separately."""
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
             return Scanned(rows, PRIMARY)
@@ -93,7 +83,6 @@ class TaskList(OrbitModelAdmin):
         return Scanned(rows, "task_in_namespace", Q(namespace_id__in=namespaces), parts)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        """Adds the tabs and the bulk actions to Django's list page, and removes its empty columns."""
         response: HttpResponse = super().changelist_view(request, extra_context)
         context = response.context_data if isinstance(response, TemplateResponse) else None
         if context and "cl" in context:  # "cl" is Django's change list. A redirect or an error page has none.
@@ -114,10 +103,7 @@ class TaskList(OrbitModelAdmin):
     next_attempt = columns.time_column("available_at", _("Next attempt"))
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
-        """Chooses the columns for the current filters and the operator's permissions.
-
-        For example, failed tasks show their error, and running tasks show when they started.
-        """
+        """Chooses the columns for the states that the filters allow, and for the operator's permissions."""
         states = _possible_states(request)
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
         details = "details_with_message" if may_read else "details"
@@ -147,16 +133,14 @@ class TaskList(OrbitModelAdmin):
         )
 
     def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
-        """Makes the query of a page also load each task's `payload_start` and its run time, `run_us`."""
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
         return run_times.with_run_time(calls.with_payload_start(rows, may_read=may_read))
 
     def complete(self, rows: list[Any]) -> None:
-        """Sets the attributes that the columns need from other tables: each task's key, and what it waits for."""
         keys = idempotency_keys([task.task_id for task in rows])
-        waits = reasons.phrases(rows)  # task ID -> a phrase that says what a SCHEDULED or READY task waits for
-        suspended = reasons.suspended_ids(rows)  # the tasks that wait for a signal, child tasks or the end of a sleep
-        waits |= list_details(rows)  # task ID -> a phrase about an UNKNOWN task
+        waits = reasons.phrases(rows)
+        suspended = reasons.suspended_ids(rows)
+        waits |= list_details(rows)
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
         canceled_replays = [task.pk for task in rows if task.replayed_from and task.state == TaskState.CANCELED]
         undone = set(with_ids(Task, canceled_replays).filter(WAS_UNDONE).values_list("pk", flat=True))
@@ -168,10 +152,7 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("task"))
     def handler_and_key(self, task: Any) -> SafeString:
-        """Renders the task's handler, with its arguments and its Celery ID or idempotency key below.
-
-        Orbit's own ID is shown only if there is nothing else to show.
-        """
+        """Renders the handler, its arguments and its Celery ID or key. Orbit's own ID is only the last resort."""
         key = task.submitted_key
         below = SafeString()
         if task.payload_start:
@@ -222,22 +203,17 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("attempts"))
     def attempt_count(self, task: Any) -> str:
-        """Shows the number of attempts, and their limit if it is fixed.
-
-        The limit is not fixed for a task that has waited, because each wait raises it. Celery keeps its own limit.
-        """
+        """Shows the limit only if it is fixed. Each wait raises it, and Celery keeps its own."""
         if task.has_waited or task.handler.handler_version == celery_calls.VERSION:
             return str(task.attempts)
         return _("%(attempts)d of %(limit)d") % {"attempts": task.attempts, "limit": task.max_attempts}
 
     @admin.display(description=_("Action"))
     def row_action(self, task: Task) -> str:
-        """Renders a "Run now" button for a task that waits for a retry, as all tasks in the lane BACK_OFF do."""
         return self.row_button(task, "run-now") if task.lane == Lane.BACK_OFF else columns.EMPTY
 
 
 def _details(task: Any, *, message: str) -> SafeString:
-    """Shows what a task is waiting for, and its last error."""
     is_reserved = task.state == TaskState.RESERVED
     reason = str(_("Offered to a worker, not started yet")) if is_reserved else task.waiting_for
     if reason:
@@ -267,11 +243,7 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
 
 
 def _possible_states(request: HttpRequest) -> set[str]:
-    """Returns the states that the filters allow. The first filter that implies certain states decides.
-
-    `attention` selects dead letters or unknown outcomes, and `incident` a group of unknown outcomes. `question` is the
-    parameter of `SituationFilter`, where "late" means ready for a long time, and "overdue" that a sweep is late.
-    """
+    """Returns the states that the filters allow. The first filter that implies certain states decides."""
     params = request.GET
     if params.get("attention"):
         return {TaskState.FAILED if params["attention"] == "DEAD" else TaskState.UNKNOWN}
@@ -289,10 +261,7 @@ def _possible_states(request: HttpRequest) -> set[str]:
 
 
 def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[str]:
-    """Returns the names of the bulk actions that may apply to some matching task.
-
-    If this page shows all matches, its tasks are checked. Otherwise the states that the filters allow decide.
-    """
+    """Returns the names of the bulk actions that may apply to some matching task."""
     if not change_list.result_list:
         return set()
     has_other_pages = change_list.first_address or change_list.previous_address or change_list.next_address
@@ -311,7 +280,6 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 def _is_exempt(task: Any, action: str) -> bool:
     """Returns whether a bulk action would skip the task, although it applies to the task's state."""
     if action == "run-now":
-        # A task that is "behind" waits for an earlier task of its sequence.
         return bool(task.is_suspended) or is_behind(task)
     if action == "replay" and task.is_undone:
         return True
@@ -325,7 +293,6 @@ def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
         return
     menu = context["action_form"].fields["action"]
     blank, *actions = menu.choices
-    # The menu's action `run_now_selected` corresponds to the bulk action "run-now", and so on.
     offered = [(name, label) for name, label in actions if name.removesuffix("_selected").replace("_", "-") in usable]
     menu.choices = [blank, *offered]
     if not offered:

@@ -1,11 +1,4 @@
-"""Serves the page of one task: its state and error, its history in tabs, and its payload and result.
-
-`panel` builds the summary at the top. The pages of actions use the same context. `render_change_form` adds what
-only the task's own page has, such as the tabs. The page shortens long JSON texts, called *documents* here, and links to
-`document_view` for the whole text.
-
-Payloads, results, error messages and logs need one permission, which `may_read` stands for.
-"""
+"""Serves the page of one task: its state and error, its history in tabs, and its payload and result."""
 
 import json
 from collections.abc import Mapping
@@ -65,8 +58,6 @@ _LAST_PAGE: Final = 0  # Django's paginator returns the last page for a number t
 
 
 class TaskPage(OrbitModelAdmin):
-    """Serves the page of one task, which is the admin's change view, and the full text of its JSON documents."""
-
     payload_fields = ("payload", "result", "error")
     # These are left out of the plain list of fields. The panel shows some of them in its own way.
     hidden_fields = (
@@ -93,10 +84,7 @@ class TaskPage(OrbitModelAdmin):
         css = {"all": ("orbit/task.css",)}
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """Returns the fields to show, with only one of `retry_mode` and `retry_on_request`.
-
-        The stored mode of a task that retries on request is NEVER, which would mislead.
-        """
+        """Hides `retry_mode` if the task retries on request, because its stored mode NEVER would mislead."""
         unused = "retry_mode" if obj is not None and obj.retry_on_request else "retry_on_request"
         return [name for name in super().get_fields(request, obj) if name != unused]
 
@@ -104,10 +92,7 @@ class TaskPage(OrbitModelAdmin):
         return [*super().routes(), ("<str:object_id>/json/<slug:name>/", self.document_view, "tasks_app_task_json")]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Returns the tasks, without those whose payload is hidden if the query string filters by payload.
-
-        Otherwise a lookup such as `?payload__contains=` would reveal a sensitive payload piece by piece.
-        """
+        """Keeps a lookup such as `?payload__contains=` from revealing a hidden payload piece by piece."""
         tasks = super().get_queryset(request)
         looks_at_payloads = any(name.partition("__")[0] == "payload" for name in request.GET)
         return tasks.filter(HAS_SHOWN_PAYLOAD) if looks_at_payloads else tasks
@@ -120,8 +105,8 @@ class TaskPage(OrbitModelAdmin):
         has_ended = target.state in FINAL_STATES
         now = to_datetime(database_now_us())
         children = Children(target, now, may_read=may_read)
-        unresolved_step = open_step(target) if is_unknown else None  # a step that began and did not end
-        is_suspended = bool(reasons.suspended_ids([target]))  # It waits for a signal, child tasks or a sleep.
+        unresolved_step = open_step(target) if is_unknown else None
+        is_suspended = bool(reasons.suspended_ids([target]))
         blocker_ids = _blocker_ids(why)
         key = idempotency_keys([target.task_id]).get(target.task_id)
         # An attempt can keep running after Orbit has given it up. `reporting_workers` then names its worker. To save a
@@ -142,7 +127,6 @@ class TaskPage(OrbitModelAdmin):
             "elapsed": elapsed_text((target.finished_at or now) - target.created_at),
             "why": None if why is None else _wait_notice(target, why),
             "holds": [] if why is None else _other_holds(target, why),
-            # The URL of the list of tasks with the same fairness key.
             "key_tasks": target.fairness_key and key_links.tasks(target.queue_id, target.fairness_key),
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
@@ -160,7 +144,6 @@ class TaskPage(OrbitModelAdmin):
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Adds the parts that only the task's own page has. They depend on the query string."""
-        # `change_view` has put the task, its action buttons and the result of `panel` into the context.
         task = context["target"]
         available = {action.name for action, _address, _form in context["action_buttons"]}
         context["main_action"] = next((name for name in _NEXT_ACTIONS if name in available), None)
@@ -177,10 +160,7 @@ class TaskPage(OrbitModelAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def document_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
-        """Returns a whole payload, result or error, because pages shorten long ones.
-
-        The text is exactly as it is stored, except that the arguments that a Celery caller has hidden are left out.
-        """
+        """Returns a whole document as it is stored, but without the arguments that a Celery caller has hidden."""
         self.authorize(request, Right.READ_PAYLOAD)
         task = self.get_object(request, object_id)
         if task is None or _is_hidden(task, name):
@@ -217,7 +197,6 @@ class _WaitNotice(NamedTuple):
 
 
 def _can_still_change(task: Task, children: Children) -> bool:
-    """Returns whether the page can change: the task or one of its children is unfinished, or it has a replay."""
     if task.state not in FINAL_STATES or task.replayed_as is not None:
         return True
     return any(state not in FINAL_STATES for state in children.counts)
@@ -243,15 +222,11 @@ def _wait_notice(task: Task, waiting: Waiting) -> _WaitNotice:
 
 
 def _other_holds(task: Task, why: Waiting) -> list[_WaitNotice]:
-    """Returns a notice for each hold on the task's queue or fairness key, unless `why` already reports that hold.
-
-    For example, a task that has snoozed and holds its queue gets `why` for the snooze, and a notice for the hold.
-    """
+    """Returns a notice for each hold on the task's queue or fairness key, unless `why` already reports that hold."""
     return [_wait_notice(task, hold) for hold in wait_reasons.holds_on(task) if hold.reason is not why.reason]
 
 
 def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the tabs with their counts, and the content of the selected one."""
     children, may_read = panel["children"], panel["may_read"]
     tabs = {"timeline": _Tab(_("Timeline"), None)}
     if children.total or query.get("tab") == "children":
@@ -280,8 +255,8 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
     """Returns the part of the panel that needs the permission to read payloads."""
     step = unresolved_step  # the step whose result an operator may enter or correct
     if not step and is_dead_letter(task):
-        step = next(iter(answered_steps(task)), None)  # the latest step whose result an operator entered
-    example = example_result(task, step) if step else None  # the same step's result in another task
+        step = next(iter(answered_steps(task)), None)
+    example = example_result(task, step) if step else None
     latest_attempt = (
         Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
     )
@@ -304,30 +279,22 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
 
 
 def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
-    """Returns the Celery ID and the call that name the task on its page.
-
-    A Celery task's call includes its arguments, because they are hard to find in its payload.
-    """
+    """Names the task. A Celery task's call includes its arguments, because they are hard to find in its payload."""
     celery_id = calls.celery_id(task.handler, key, task.payload)
     shows_arguments = celery_id and may_read and not task.is_sensitive
     return {"celery_id": celery_id, "call": calls.call(task.handler.handler, task.payload if shows_arguments else "")}
 
 
 def _document(task: Task, name: str) -> str | None:
-    """Returns the task's payload, result or error. A payload lacks the arguments that a Celery caller has hidden."""
     return shown_payload(task.payload) if name == "payload" else getattr(task, name)
 
 
 def _is_hidden(task: Task, document: str) -> bool:
-    """Returns whether the document is one that a sensitive task never shows: its payload, or a step's result."""
     return bool(task.is_sensitive) and document in ("payload", "step")
 
 
 def _error(text: str | None) -> dict[str, Any]:
-    """Returns the message, the cause and the traceback of a stored error.
-
-    Orbit sometimes stores an error of its own, with the worker's error as its `cause`. The traceback is then in there.
-    """
+    # Orbit sometimes stores an error of its own, with the worker's as its `cause`, which then has the traceback.
     error = json.loads(text or "{}", parse_int=str)  # Python refuses to parse an integer with very many digits.
     cause = _object(error.get("cause"))
     traceback = _object((cause or error).get("details")).get("traceback")

@@ -1,12 +1,7 @@
 """Searches tasks by ID, key, tag, handler, argument, payload or error.
 
-There is one search box, so a term is tried in all *modes*, unless the operator chooses one. Each `_by_…` function is
-one mode. It gets the filtered rows and the term, and returns a `Match`, or None if it finds nothing.
-
-A `Match` has the condition for the matching tasks. The table can be very large, so the list *scans*: each page checks
-that condition on a limited number of tasks, in the order of their IDs. A scan could need many pages to reach an old
-task. So a mode first looks in an index where it can, and if it finds few tasks, its condition names their IDs. If it
-finds many, its `Match` says how to shorten the scan, for example with a range of IDs.
+Each `_by_…` function is one search mode. A scan could need many pages to reach an old task, so a mode first looks in an
+index where it can. If it finds few tasks, it names their IDs, and otherwise it says how to shorten the scan.
 """
 
 import re
@@ -54,7 +49,6 @@ _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
 
 def search_modes(request: HttpRequest) -> list[SearchMode]:
-    """Returns the search modes that the operator may use."""
     modes = [
         SearchMode(_EXACT_MODE, _("ID, key or tag"), _by_id_or_key),
         SearchMode("handler", _("Handler"), _by_handler),
@@ -87,7 +81,7 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
     if scan.search_mode in (_ARGUMENT_MODE, ALL_MODES) and _may_read_contents(request):
         limit = gettext("It looked for a whole argument in the first %(count)s characters of each payload.")
         notes.append(limit % {"count": f"{argument_search.PAYLOAD_CHARACTERS_MAX:,}"})
-        if value := argument_search.value_of_named(listing.query.strip()):  # The term has the form `name=value`.
+        if value := argument_search.value_of_named(listing.query.strip()):
             offer = gettext("Search for “%(value)s” to include positional arguments.") % {"value": value}
             notes.insert(0, _search_link(listing, offer, value, _ARGUMENT_MODE))
     if not _may_read_contents(request):
@@ -101,11 +95,7 @@ def _search_link(listing: KeysetChangeList, text: str, term: str, mode: str) -> 
 
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches a whole tag, an idempotency, resource, fairness or sequence key, or a task, attempt or result ID.
-
-    Each kind has an index, and adds one condition. A fairness key or a tag may have too many tasks to name their IDs.
-    Those cases are added to the match afterwards.
-    """
+    """Matches a whole tag, an idempotency, resource, fairness or sequence key, or a task, attempt or result ID."""
     namespaces = namespace_ids(request)
     # Naming every operation lets the query use the index of keys, in which the operation comes before the key.
     records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
@@ -134,7 +124,6 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     tagged_ids = few_values(tag_entries(namespaces, term), "task_id")
     conditions += [Q(pk__in=task_ids) for task_ids in (fairness_key_ids, tagged_ids) if task_ids]
 
-    # `match_any` looks up each condition in its index, and returns None if none finds a task.
     match = match_any(visible, conditions)
     if fairness_key_ids is None:
         match = _with_large_fairness_key(term, of_fairness_key, match)
@@ -153,10 +142,7 @@ def _with_large_fairness_key(key: str, tasks: QuerySet[Task], others: Match | No
 
 
 def _with_large_tag(tagged: TaggedTasks, by_key: Match | None) -> Match:
-    """Matches the tasks of a tag that has too many to list, and those that `by_key` has found.
-
-    With `candidates`, the list gets the tag's task IDs page by page, and does not scan the table.
-    """
+    """Matches the tasks of a tag that has too many to list, and those that `by_key` has found."""
     if by_key is None:
         return Match(tagged.condition, candidates=tagged)
     either = tagged.condition | by_key.condition
@@ -198,12 +184,8 @@ def _by_short_id(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
 def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     """Matches the tasks whose idempotency key starts with the term.
 
-    The key is not in the task's row, but in its idempotency record. There are three ways to join the two:
-
-    1. If few records have the prefix, the match names their tasks.
-    2. If the filters leave few tasks, the keys of those tasks are read and compared here.
-    3. Otherwise the list scans. For each page it calls `in_range` with the lowest and highest task ID of the scan, and
-       so reads only the records that were created at about the same time.
+    The key is in the task's idempotency record. If neither the records nor the filtered tasks are few, the list scans,
+    and `in_range` reads only the records that were created at about the same time as each window's tasks.
     """
     records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")
@@ -219,7 +201,7 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
     def in_range(lowest: str | None, highest: str | None) -> Q:
         return Q(pk__in=records.filter(_around(lowest, highest)).values("task_id"))
 
-    record_id_range = span_of(records)  # None if there are too many records to find the lowest and highest ID
+    record_id_range = span_of(records)
     task_id_range = _around(*record_id_range) if record_id_range else Q()
     return Match(in_range(None, None), in_range=in_range, key_range=task_id_range)
 
@@ -264,7 +246,6 @@ def _error_says(text: str) -> Q:
 
 
 def _may_read_contents(request: HttpRequest) -> bool:
-    """Returns whether the operator may read payloads, results and error messages. One permission covers all three."""
     return operator_of_request(request).may(Right.READ_PAYLOAD)
 
 

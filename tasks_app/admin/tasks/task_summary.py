@@ -45,7 +45,6 @@ def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
 
 
 def state_text(task: Task, *, is_suspended: bool = False) -> str:
-    """Names the task's state. A task is "Waiting" if it is suspended, or behind an earlier task of its sequence."""
     if is_suspended or is_behind(task):
         return str(_("Waiting"))
     if task.state == TaskState.FAILED and not is_dead_letter(task):

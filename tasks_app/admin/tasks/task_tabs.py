@@ -1,10 +1,7 @@
 """Builds the Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list.
 
-`query` is the request's query string, and `may_read` is the permission to read payloads.
-
-The Events tab needs more than the event's type. The SDK records sleeps, signal waits, caught exceptions and gathers
-(which submit child tasks and wait for them) as steps. Their events would all read "Step completed", so `_describe`
-looks up what each step record stands for.
+The SDK records every kind of entry as a step. Their events would all read "Step completed", so the Events tab looks up
+what each record stands for.
 """
 
 import json
@@ -56,8 +53,8 @@ _EVENT_LABELS: Final[Mapping[str, Any]] = {
 def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     state = query.get("state") if query.get("state") in TaskState.values else None
     page, tasks = children.page(query.get("page"), state)
-    waits = phrases(tasks)  # task ID -> a phrase that says what a SCHEDULED or READY task waits for
-    suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
+    waits = phrases(tasks)
+    suspended = suspended_ids(tasks)
     rows = [
         {
             "task": task,
@@ -74,7 +71,6 @@ def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool
 
 
 def logged_attempts(task: Task) -> QuerySet[Attempt]:
-    """Returns the attempts of a task that have a log, newest first."""
     logged = TaskLog.objects.values("attempt_id")
     return Attempt.objects.filter(task_id=task.task_id, attempt_id__in=logged).only("number").order_by("-number")
 
@@ -92,8 +88,6 @@ def events(task: Task) -> QuerySet[Event]:
 
 def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
-    # An entry is one thing that the handler did, such as a sleep. `first` and `last` are the step records that began
-    # and ended it.
     # Real steps are left out, because their events have the right labels. `awaited_signals` would only help to tell a
     # signal wait from a sleep in the records that 1.0.0 stored.
     entries_by_record = {
@@ -109,10 +103,7 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
 
 
 def _describe(event: Event, entries_by_record: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
-    """Returns the label and the details of an event.
-
-    `entries_by_record` maps the name of each step record that is not a real step to what the handler did.
-    """
+    """Returns the label and the details of an event."""
     data = json.loads(event.data or "{}")
     step = data.get("step")
     if step in entries_by_record:
@@ -146,7 +137,6 @@ def _describe(event: Event, entries_by_record: Mapping[str, Entry], *, may_read:
 
 
 def _entry_label(entry: Entry, record_name: str) -> str:
-    """Returns the label for the record that began or ended a caught exception, gather, sleep or signal wait."""
     is_first = record_name == entry.first.name
     if entry.kind is Kind.EXCEPTION:
         # The first record says that the task caught the exception. A second is added if the exception later ends the

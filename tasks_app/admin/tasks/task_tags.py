@@ -1,8 +1,6 @@
 """Shows the tags of tasks as links, and filters the task list by one.
 
-A list normally scans the table for tasks that match its filters, which is slow for a tag. `TagFilter` uses the table of
-tags instead, in one of two ways. If the tag has few tasks, the query names their IDs. If it has many, `TaggedTasks`
-supplies the IDs page by page, and the list applies its other filters to those tasks only.
+A scan would be slow for a tag, so the filter reads the table of tags instead.
 """
 
 from collections.abc import Collection, Sequence
@@ -27,8 +25,7 @@ from tasks_app.models import Namespace, Task, TaskTag
 from tasks_app.shared.tags import decode_tags
 from tasks_app.states import LEASED, UNFINISHED, TaskState
 
-# The states that a task can have if it matches another filter of the list, by that filter's parameter and value. For
-# example, `attention=DEAD` matches only FAILED tasks, so the tag's other tasks need not be read.
+# The states that another filter implies, by its parameter and value. The tag's tasks in other states need not be read.
 _IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
     task_filters.StateFilter.parameter_name: {state.value: [state] for state in TaskState},
     task_filters.AttentionFilter.parameter_name: {"DEAD": [TaskState.FAILED], "UNKNOWN": [TaskState.UNKNOWN]},
@@ -48,11 +45,9 @@ class TagFilter(NameFilter):
     parameter_name = "tag"
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        scan = scan_of(request)  # The filters record in this object how the list should find its rows.
-        # `few_values` returns None if the tag has too many tasks to list.
+        scan = scan_of(request)
         if (task_ids := search.few_values(tag_entries(namespace_ids(request), name), "task_id")) is not None:
-            # The list can look these tasks up by ID. So it need not scan the table (`is_indexed`), nor read an index
-            # range that another filter has chosen (`narrowed`).
+            # A lookup by ID beats both a scan and an index range that another filter has chosen.
             scan.is_indexed, scan.narrowed = True, None
             return Q(pk__in=task_ids)
         scan.candidates = tagged = TaggedTasks(request, name)
@@ -60,28 +55,20 @@ class TagFilter(NameFilter):
 
 
 class TaggedTasks:
-    """Supplies the task list with the IDs of a tag that has many tasks, one page at a time.
-
-    It implements `Candidates` of `lists/paging.py`. The IDs come from the table of tags, narrowed by the list's states,
-    handler and times.
-    """
+    """The `Candidates` of a tag that has many tasks, narrowed by the list's states, handler and times."""
 
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
         # `task_search.py` sets these IDs: the tasks that match the search term by key, and so need not have the tag.
         self.other_ids: Sequence[str] = ()
-        # The condition means "the task has this tag". It looks up each task's own row, because with IN, the planner
-        # might read all rows of the tag.
+        # This looks up each task's own row, because with IN, the planner might read all rows of the tag.
         own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
         self.condition = Q(IsNull(Subquery(own_row), False))
 
     def after(
         self, cursor: str | None, ascending: bool, count: int, states: Collection[TaskState] = frozenset(TaskState)
     ) -> list[str]:
-        """Returns the next `count` task IDs beyond the cursor, or the first ones if it is None.
-
-        They come from the tag's tasks in `states`, merged with `other_ids`.
-        """
+        """Returns the next IDs of the tag's tasks in `states`, merged with `other_ids`."""
         beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
         id_range = _comparisons(scan_of(self._request).key_range)
         task_ids = set(self.other_ids)
@@ -101,10 +88,7 @@ class TaggedTasks:
         return sorted(task_ids, reverse=not ascending)[:count]
 
     def in_states(self, states: Collection[TaskState]) -> Q:
-        """Returns a condition that names the IDs of the tag's tasks in these states, to speed up a bulk action's query.
-
-        If there are too many, it returns an empty condition, which restricts nothing.
-        """
+        """Names the IDs of the tag's tasks in these states. If there are too many, the condition is empty."""
         task_ids = self.after(cursor=None, ascending=True, count=search.INLINE_MAX + 1, states=states)
         return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
 

@@ -1,13 +1,7 @@
 """Builds the timeline of a task: its attempts, steps, waits and child tasks as rows on one time axis.
 
-The timeline lists each attempt, followed by the *entries* that it recorded. An entry is one thing that the handler did:
-a step, a sleep, a signal wait, a caught exception, or a gather, which submits child tasks and waits for them.
-`step_records` decodes the entries from the task's `Step` rows, called records. `entry.first` is the record that began
-an entry, and `entry.last` is the record that ended it, if there is one.
-
-Some things leave no record, such as the start of a signal wait without a timeout. Their rows are inferred from the
-attempts and from the task's `Wait` row. The last page ends with the task's current state. Finally, `place` turns the
-times of each row into a bar.
+Each attempt is followed by the entries that it recorded. Some things leave no record, such as the start of a signal
+wait without a timeout. Their rows are inferred from the attempts and from the task's `Wait` row.
 """
 
 import json
@@ -96,10 +90,7 @@ class _Item(NamedTuple):
 
 
 class Timeline:
-    """One page of a task's timeline. It is read when a template first uses it.
-
-    `may_read` is the permission to read payloads, which also covers results and error messages.
-    """
+    """One page of a task's timeline. It is read when a template first uses it."""
 
     def __init__(self, task: Task, children: Children, *, now: datetime, may_read: bool, page: int | str) -> None:
         self.task, self.children, self.may_read, self._page_number = task, children, may_read, page
@@ -108,7 +99,6 @@ class Timeline:
 
     @cached_property
     def page(self) -> Any:
-        """The requested page of attempts and entries, counted together. Each entry follows its attempt."""
         items = [_Item(number) for number in range(1, self.task.attempts + 1)]
         items += [_Item(entry.first.attempt, entry.first.number, entry) for entry in self._entries]
         items.sort(key=lambda item: (item.attempt, item.record_number))
@@ -139,7 +129,7 @@ class Timeline:
             ]
             rows += self._current_state()
             rows += self._run_now_rows(self.task.attempts + 1)
-        place(rows)  # sets each row's bars
+        place(rows)
         return rows
 
     @cached_property
@@ -157,10 +147,7 @@ class Timeline:
 
     @cached_property
     def _wait(self) -> Wait | None:
-        """The `Wait` row that says what the latest attempt suspended the task for, if it did.
-
-        A retry or a snooze also writes such a row. It is ignored here, because the attempt's own row shows those.
-        """
+        """The latest attempt's wait row, unless it is that of a retry or a snooze, which the attempt's row shows."""
         latest = Attempt.objects.filter(task_id=self.task.task_id, number=self.task.attempts)
         retry_or_snooze = latest.exclude(error=None, snoozed_until=None)
         waits = Wait.objects.filter(~Exists(retry_or_snooze), task_id=self.task.task_id, attempt=self.task.attempts)
@@ -180,11 +167,7 @@ class Timeline:
 
     @cached_property
     def _attempts(self) -> dict[int, Attempt]:
-        """The attempts that this page needs, by number.
-
-        Besides its own, it needs the attempt before them, whose end begins the first queueing time, and the task's
-        latest attempt, for `_stopped_at`.
-        """
+        """This page's attempts, the one before them for the first queueing time, and the latest for `_stopped_at`."""
         # No attempt has the number 0, so an empty page adds none.
         numbers = [item.attempt for item in self.page] or [0]
         is_needed = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
@@ -193,7 +176,6 @@ class Timeline:
 
     @property
     def _stopped_at(self) -> datetime:
-        """The time at which the latest attempt ended, or at which the task was submitted if it has no attempt."""
         latest = self._attempts.get(self.task.attempts)
         if latest is None:
             return self.task.created_at
@@ -209,7 +191,6 @@ class Timeline:
         return list(entries.order_by("audit_id"))
 
     def _run_now_rows(self, attempt: int) -> Iterator[Row]:
-        """Yields a row for each "Run now" request that brought this attempt forward."""
         for audit_row in self._run_now_entries:
             data = json.loads(audit_row.data or "{}")
             if data["attempt"] == attempt:
@@ -254,7 +235,6 @@ class Timeline:
         return row
 
     def _add_late_report(self, row: Row, attempt: Attempt, reported_at: datetime) -> None:
-        """Adds to an attempt's row the outcome that its worker reported after the lease had expired."""
         report = json.loads(attempt.late_report or "{}")
         outcome = dict(AttemptState.choices).get(report.get("outcome"), report.get("outcome"))
         note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired. Orbit did not apply the report.")
@@ -295,7 +275,6 @@ class Timeline:
         return row
 
     def _exception_row(self, entry: Entry) -> Row:
-        """Returns the row of a step that raised an exception."""
         row = Row("step", entry.name, _("Failed"), "danger", entry.first.done_at)
         if entry.last is None:
             row.status, row.tone = _("Exception caught"), "warning"
@@ -313,7 +292,6 @@ class Timeline:
         return row
 
     def _signal_row(self, entry: Entry) -> Row:
-        """Returns the row of a wait for a signal, which is pending, has timed out or has received the signal."""
         last, began_at = entry.last, entry.first.done_at
         if last is None:
             return self._pending("signal", entry.name, began_at, entry.until)
@@ -359,11 +337,7 @@ class Timeline:
         return row
 
     def _gathered_at(self, entry: Entry) -> datetime | None:
-        """Returns when a gather ended, or None if it has not.
-
-        The children's outcomes are not recorded if they are large. So a gather without a last record may have ended all
-        the same, and the children's own rows then give the time.
-        """
+        """Returns when a gather ended, or None. Large outcomes leave no last record, so the children give the time."""
         if entry.last is not None:
             return entry.last.done_at
         is_latest = not any(
@@ -438,15 +412,11 @@ def is_retry(attempt: Attempt) -> bool:
 
 
 def _has_suspended_task(attempt: Attempt) -> bool:
-    """Returns whether the attempt ended in order to wait for a signal, child tasks or the end of a sleep."""
     return attempt.state == AttemptState.WAITING and not is_retry(attempt) and not attempt.snoozed_until
 
 
 def _error_text(attempt: Attempt) -> str:
-    """Returns the attempt's error message, after the exception's class if the attempt was retried.
-
-    Once the task has succeeded, the page shows that class nowhere else.
-    """
+    """Names a retried attempt's exception class, which the page shows nowhere else once the task has succeeded."""
     code = json.loads(attempt.error or "{}", parse_int=str).get("code") if is_retry(attempt) else None
     return ": ".join(filter(None, (code, error_message(attempt.error))))
 

@@ -1,10 +1,7 @@
 """Serves the page that groups UNKNOWN tasks by incident and handler, and describes incidents in the task list.
 
-An *incident* is a group of UNKNOWN tasks with one cause, such as a lost worker. `domain/tasks/unknown/incidents.py`
-finds them.
-
 An attempt is *lost* if its lease expired, or if its worker reported that it was killed. Only a report gives a task a
-`loss_code` and a `loss_message`. An *open step* is a step that began and has no recorded outcome.
+`loss_code` and a `loss_message`.
 """
 
 from collections.abc import Container, Sequence
@@ -76,8 +73,6 @@ class _Group(NamedTuple):
 
 
 class UnknownOutcomePages(ResolveSelectionPage):
-    """Serves the page of unknown outcomes. Its base class serves the page that resolves many tasks at once."""
-
     def routes(self) -> list[Route]:
         return [("unknown/", self.incidents_view, "tasks_app_unknown"), *super().routes()]
 
@@ -105,7 +100,6 @@ class UnknownOutcomePages(ResolveSelectionPage):
 
 
 def _cards(request: HttpRequest, on_page: Sequence[Incident]) -> list[dict[str, object]]:
-    """Returns the template context of each incident's card."""
     now_us = database_now_us()
     may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
     namespaces = Namespace.objects.select_related("application").in_bulk(
@@ -114,7 +108,6 @@ def _cards(request: HttpRequest, on_page: Sequence[Incident]) -> list[dict[str, 
     worker_names = {name for incident in on_page for name in incident.workers.values()}
     # A task can outlive its worker's session, so only the sessions that still exist get a link.
     existing_sessions = {session_id for name in worker_names for session_id in sessions_named(request, name)}
-    # This maps the ID of each task whose last attempt is still running to its worker's name.
     still_running = reporting_workers([task.task_id for incident in on_page for task in incident.tasks])
     return [
         {
@@ -137,7 +130,6 @@ def _cards(request: HttpRequest, on_page: Sequence[Incident]) -> list[dict[str, 
 
 
 def _heading(incident: Incident) -> Promise:
-    """Says how the tasks were lost if all were lost in the same known way, and otherwise names the general cause."""
     code, *others = {task.loss_code for task in incident.tasks}
     return _LOSSES[code].heading if code in _LOSSES and not others else _CAUSES[incident.cause]
 
@@ -160,14 +152,7 @@ def _query(incident: Incident, **filters: str) -> str:
 
 
 def list_details(rows: Sequence[Task]) -> dict[str, str]:
-    """Returns the text of the task list's Details column for UNKNOWN tasks, by task ID.
-
-    A task gets the first of these texts that applies, or none:
-
-    1. Orbit is resolving it automatically.
-    2. Its worker reports that it is still running.
-    3. How its attempt was lost, if the task has no error code that explains it.
-    """
+    """Returns the text of the Details column for UNKNOWN tasks, by task ID. Each kind replaces those before it."""
     unknown = [task for task in rows if task.state == TaskState.UNKNOWN]
     if not unknown:
         return {}
@@ -178,7 +163,6 @@ def list_details(rows: Sequence[Task]) -> dict[str, str]:
     for task_id, worker_name, error in lost.values_list("task_id", "worker_name", "error"):
         texts = _LOSSES.get(incidents.reported_loss(error).get("code"), _LEASE_EXPIRED)
         details[task_id] = str(texts.detail) % {"worker": worker_name}
-    # These workers report that they still run the attempt. That text replaces the one about the loss.
     for task_id, worker_name in reporting_workers([task.task_id for task in unknown]).items():
         details[task_id] = gettext("Still running: %(worker)s") % {"worker": worker_name}
     automatic = Task.objects.filter(~needs_person(database_now_us()), pk__in=[task.task_id for task in unknown])
@@ -186,8 +170,6 @@ def list_details(rows: Sequence[Task]) -> dict[str, str]:
 
 
 class IncidentFilter(NameFilter):
-    """Limits the task list to the incident whose ID is in the query string."""
-
     title = _("Incident")
     parameter_name = "incident"
 
@@ -207,6 +189,5 @@ class IncidentFilter(NameFilter):
         task_ids = list(islice(matching, FILTERED_TASKS_MAX))
         if next(matching, None) is not None:
             note = gettext("Only the oldest %(count)d tasks of the incident are included. Resolve them to see more.")
-            # The task list shows these notes to the operator.
             scan_of(request).notes.append(note % {"count": FILTERED_TASKS_MAX})
         return Q(pk__in=task_ids)

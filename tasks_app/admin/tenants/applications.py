@@ -1,9 +1,4 @@
-"""The admin pages of applications: add one, set its quotas, and pause or resume all of its queues.
-
-`@ACTIONS.add(name, title, explanation)` registers a function as an action: a button with a confirmation form.
-`applies_to` says whether an object offers the action. `seen` describes the object as text, and the action is refused if
-that text changed while the form was open. `is_global` refuses operators who are restricted to some applications.
-"""
+"""The admin pages of applications: add one, set its quotas, and pause or resume all of its queues."""
 
 from typing import Any, Final
 
@@ -25,8 +20,8 @@ from tasks_app.models import Application, Queue
 
 NAMESPACES_SHOWN: Final = 20
 
-ACTIONS = AdminActions()  # on an existing application
-CREATE_ACTIONS = AdminActions()  # without a target
+ACTIONS = AdminActions()
+CREATE_ACTIONS = AdminActions()
 
 
 class QuotasForm(LimitsForm):
@@ -34,8 +29,6 @@ class QuotasForm(LimitsForm):
 
 
 class AddApplicationForm(CreateForm, LimitsForm):
-    """Asks for a name. The quota fields come from `LimitsForm`, and `advanced` puts them in a collapsed section."""
-
     field_order = ("name",)
     advanced = limit_forms.FIELD_NAMES
 
@@ -52,14 +45,12 @@ class AddApplicationForm(CreateForm, LimitsForm):
 )
 def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
     application_id = tenants.add_application(operator, data["name"], limits_of(data))
-    # During the first setup, the next page is the list of remaining steps. Later it is the new application.
     address = getting_started.next_page(operator, Application, application_id)
     return Outcome(_("The application “%(name)s” was added.") % {"name": data["name"]}, address=address)
 
 
 def _quotas_seen(application: Application) -> str:
     # Not translated: the operator may switch the language between opening the form and submitting it.
-    # `start_rate` is a pair: the number of starts, and the period in milliseconds.
     rate = None if application.start_rate is None else "{}/{} ms".format(*application.start_rate)
     quotas = (application.max_running, application.max_unfinished, rate)
     return " · ".join("∞" if quota is None else str(quota) for quota in quotas)
@@ -112,7 +103,7 @@ def _resume_all(operator: Operator, application: Application, data: FormData) ->
 
 @admin.register(Application)
 class ApplicationAdmin(CreatingAdmin, FairnessPage):
-    tenant_path = "application_id"  # the lookup that limits the rows to the operator's applications
+    tenant_path = "application_id"
     list_display = ("name", "running_tasks", "unfinished_tasks", "rate", "created")
     search_fields = ("=name", "=application_id")
     search_help_text = _("Exact name or ID")
@@ -135,7 +126,6 @@ class ApplicationAdmin(CreatingAdmin, FairnessPage):
         return limit_forms.start_rate_text(application.start_rate)
 
     def panel(self, target: Application, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, the summary on the object's page."""
         return {
             "figures": [
                 (_("Running"), self.running_tasks(target)),
@@ -145,6 +135,5 @@ class ApplicationAdmin(CreatingAdmin, FairnessPage):
             "settings": limit_forms.limit_rows(target),
             "namespaces": list(target.namespaces.order_by("name")[:NAMESPACES_SHOWN]),
             "namespace_count": target.namespaces.count(),
-            # Whether to show "Add namespace". `application_ids` is None for an operator of all applications.
             "may_add": operator.may(Right.CREATE_TENANTS) and operator.application_ids is None,
         }

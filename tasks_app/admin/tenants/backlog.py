@@ -1,9 +1,6 @@
 """Serves two reports: the backlog of each queue, and each application's share of the work.
 
-The backlog page has a line for each queue. A `Tier` here is one priority of a queue, with the number of its due tasks
-and their longest wait. It is *starving* if a task has waited longer than `starvation_alert_ms`. The fairness page has
-the shares, and also shows retention and the database's health.
-
+A `Tier` here is one priority of a queue, which is *starving* if a task has waited longer than `starvation_alert_ms`.
 Both pages are rendered with `opts=None`, so that their header does not show the name of the model.
 """
 
@@ -63,8 +60,6 @@ def _waited(tier: attention.Tier) -> str:
 
 
 class BacklogPage(OrbitModelAdmin):
-    """Adds the backlog page to the queue pages."""
-
     def routes(self) -> list[Route]:
         return [*super().routes(), ("backlog/", self.backlog_view, "tasks_app_queue_backlog")]
 
@@ -89,8 +84,6 @@ class BacklogPage(OrbitModelAdmin):
 
 
 class FairnessPage(OrbitModelAdmin):
-    """Adds the fairness page to the application pages."""
-
     def routes(self) -> list[Route]:
         return [*super().routes(), ("fairness/", self.fairness_view, "tasks_app_fairness")]
 
@@ -103,9 +96,7 @@ class FairnessPage(OrbitModelAdmin):
         context = {
             "shows_cleanup": shows_cleanup,
             "shares": [
-                # The median and the 95th percentile of the waits in the last hour.
-                (share, wait_text(share.hour.waited_ms(50)), wait_text(share.hour.waited_ms(95)))
-                for share in shares
+                (share, wait_text(share.hour.waited_ms(50)), wait_text(share.hour.waited_ms(95))) for share in shares
             ],
             "check": checks.last_run(),  # of the command `orbit_check`
             "database_retries": telemetry.database_retries(),

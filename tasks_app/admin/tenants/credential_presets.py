@@ -1,7 +1,4 @@
-"""Describes what a credential can do, and the common combinations that the form offers as presets.
-
-An *action* is one permission of a credential, such as `tasks:submit`.
-"""
+"""Describes what a credential can do, and the common combinations that the form offers as presets."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -75,7 +72,6 @@ PRESETS: Final = {
 
 
 def choices() -> list[tuple[str, str]]:
-    """Returns the form's choices: each preset and "Custom", labeled with a name and a description."""
     presets = [(value, preset.name, preset.description) for value, preset in PRESETS.items()]
     return fields.described([*presets, (CUSTOM, _("Custom"), _("Choose individual permissions."))])
 
@@ -85,5 +81,4 @@ def action_choices() -> list[tuple[str, str]]:
 
 
 def name_of(actions: Collection[str]) -> StrOrPromise:
-    """The name of the preset that has exactly these actions, or "Custom"."""
     return next((preset.name for preset in PRESETS.values() if set(preset.actions) == set(actions)), _("Custom"))

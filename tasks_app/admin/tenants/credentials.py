@@ -1,11 +1,4 @@
-"""The admin pages of credentials: create, rotate and revoke them.
-
-An *action* is a button with a confirmation form. The decorator `AdminActions.add(name, title, explanation, …)` makes a
-function one. `applies_to` says whether an object offers the action. `seen` describes the object as text, and the action
-is refused if that text changed while the form was open. A credential's own `actions` are its permissions in the API.
-
-A *derived* credential has a token that a Django project computes from its SECRET_KEY, so it cannot be rotated here.
-"""
+"""The admin pages of credentials: create, rotate and revoke them."""
 
 import re
 from collections.abc import Callable
@@ -52,15 +45,13 @@ DAY_SECONDS = 24 * 3600
 # The part of a token that is stored, and then either the rest of it or the ellipsis with which pages show it.
 _TOKEN: Final = re.compile(rf"({TOKEN_MARK}[\w-]{{{TOKEN_PREFIX_LENGTH - len(TOKEN_MARK)}}})(…|[\w-]{{32,}})")
 
-# Functions from other apps that list the workers or storage nodes connected with a credential.
 _connection_lookups: list[Callable[[str], list[str]]] = []
 
 
 def register_connection_lookup(lookup: Callable[[str], list[str]]) -> None:
-    """Registers a function that returns the names of the programs that are connected with a credential's ID.
+    """Registers `lookup(credential_id) -> names of connected programs`, which revoking the credential would disconnect.
 
-    The admin modules of `workers_app` and `lifecycle_app` call this, because `tasks_app` may not import them. The
-    credential's page lists the names, so that the operator sees what revoking it would disconnect.
+    `workers_app` and `lifecycle_app` call this, because `tasks_app` may not import them.
     """
     _connection_lookups.append(lookup)
 
@@ -74,7 +65,6 @@ class CredentialForm(ActionForm):
     """Creates a credential in the namespace `self.target`. The cleaned `actions` are those of the chosen preset."""
 
     advanced = ("queues", "expires_in_days")
-    # The domain's errors about `queue_scope` are shown at the field `queues`.
     domain_fields = {"queue_scope": "queues"}  # noqa: RUF012
 
     name = fields.Text(
@@ -89,7 +79,7 @@ class CredentialForm(ActionForm):
     expires_in_days = _days(_("Leave empty for a credential that is valid until you revoke it."))
 
     def prepare(self) -> None:
-        # `key` is a hidden field of every `ActionForm`. Here it becomes the credential's ID.
+        # The form's `key` becomes the credential's ID.
         self.initial["key"] = new_id(database_now_us())
         if self.target is not None:
             self.fields["queues"] = fields.queues_of(self.target.namespace_id)
@@ -131,8 +121,6 @@ class AddCredentialForm(CreateForm, CredentialForm):
 
 
 class RevokeForm(ReasonForm):
-    """Asks for a reason, and shows a caution if a Django project depends on the credential."""
-
     def prepare(self) -> None:
         super().prepare()
         if project_credentials.is_in_use_by_project(self.target):
@@ -155,14 +143,12 @@ class RotateForm(ActionForm):
 
 
 def _shown_once(message: StrOrPromise, name: str, issued: IssuedCredential) -> Outcome:
-    """Returns an outcome with the new token and its credentials file, which only this response shows."""
     namespace, queue_ids_by_name = scope_of(issued.credential_id)
     credentials_file = file_members(namespace, queue_ids_by_name, issued)
     return Outcome(message % {"name": name}, secret=issued.token, document=credentials_file)
 
 
 def _seen(credential: Credential) -> str:
-    """Returns the state that must not change while an action's form is open."""
     if credential.revoked_at:
         state = "revoked"
     elif credential.rotated_to:
@@ -197,7 +183,6 @@ def _create_in(operator: Operator, namespace: Namespace, data: FormData) -> Outc
 @CREATE_ACTIONS.add("add", _("Create credential"), _CREATE_EFFECT, form=AddCredentialForm)
 def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
     outcome = _create_in(operator, data["namespace"], data)
-    # During the first setup, the next page is the list of remaining steps. Later it is the new credential.
     return replace(outcome, address=getting_started.next_page(operator, Credential, data["key"]))
 
 
@@ -228,7 +213,6 @@ def _revoke(operator: Operator, credential: Credential, data: FormData) -> Outco
 
 
 def _status_of(credential: Credential) -> tuple[str, StrOrPromise]:
-    """Returns the color class and the text of the credential's status badge."""
     if credential.revoked_at is not None:
         return "danger", _("Revoked")
     if credential.expires_at is not None and from_datetime(credential.expires_at) <= process_now_us():
@@ -270,7 +254,6 @@ class CredentialAdmin(CreatingAdmin):
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', *_status_of(credential))
 
     def panel(self, target: Credential, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, the summary on the object's page."""
         scope = Queue.objects.filter(credentialqueue__credential_id=target.credential_id).order_by("name")
         return {
             "status": self.status(target),

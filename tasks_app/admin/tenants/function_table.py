@@ -1,7 +1,4 @@
-"""Builds the table of task functions for `handlers.py`: the counts and run times of each over a period.
-
-A `Function` has the figures of one handler in one namespace, for all its versions together.
-"""
+"""Builds the table of task functions: the counts and run times of each over a period."""
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -46,10 +43,8 @@ COLUMNS: Final = {
     "p50": Column(_("Run time p50"), lambda function: function.p50_ms),
     "p95": Column(_("Run time p95"), lambda function: function.p95_ms),
 }
-# The periods by name. The imported `PERIODS` has their labels.
 _PERIODS: Final = {period.name: period for period in throughput.PERIODS}
-# The task list's filter `made` selects the tasks that were created recently. This has its value for each period, by the
-# period's length in seconds.
+# The value of the task list's filter `made` for each period, by its length in seconds.
 _CREATED_WITHIN: Final = {seconds: name for name, seconds in CREATED_WITHIN_SECONDS.items()}
 
 
@@ -82,16 +77,12 @@ def context(request: HttpRequest) -> dict[str, object]:
 
 
 def tasks_address(namespace_id: str, name: str) -> str:
-    """Returns the URL of the task list, filtered to one task function."""
     query = {"namespace__namespace_id__exact": namespace_id, "handler_name": name}
     return f"{reverse('admin:tasks_app_task_changelist')}?{urlencode(query)}"
 
 
 def _cells(function: Function, period: throughput.Period) -> list[Cell]:
-    """Returns a function's cells. Each count links to its tasks.
-
-    A task may fail long after it was created, so only the first link is limited to the period.
-    """
+    # A task may fail long after it was created, so only the first link is limited to the period.
     tasks = tasks_address(function.namespace.pk, function.name)
     return [
         Cell(COLUMNS["count"].title, f"{function.accepted:,}", f"{tasks}&made={_CREATED_WITHIN[period.seconds]}"),

@@ -1,12 +1,4 @@
-"""The pages of handlers, which the site calls task functions, and the actions that pause and resume one.
-
-A `Handler` row is one version of a function. A pause applies to all rows with the same name, which is in the field
-`handler`.
-
-`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
-says whether an object offers the action. `allowed` checks the operator's right and tenant, and returns the principal
-with which to call the domain.
-"""
+"""The pages of task functions, and the actions that pause and resume one in all its versions."""
 
 from typing import Any
 
@@ -42,8 +34,7 @@ class HandlerAdmin(OrbitModelAdmin):
         return self.render(request, "functions.html", _("Task functions"), **function_table.context(request))
 
     def panel(self, target: Handler, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, the summary on the object's page."""
-        pause = handlers.pause_of(target)  # None unless the function is paused
+        pause = handlers.pause_of(target)
         return {
             "heading": target.handler,
             "pause": pause,
@@ -64,7 +55,6 @@ class HandlerAdmin(OrbitModelAdmin):
 )
 def _pause(operator: Operator, handler: Handler, data: FormData) -> Outcome:
     principal = allowed(operator, Right.PAUSE_QUEUE, handler)
-    # An action that names no form has the default one, which asks for a reason.
     handlers.pause(principal, handler.handler, reason=data["reason"], actor=operator.actor)
     return Outcome(_("The task function was paused."), address=reverse("admin:tasks_app_functions"))
 

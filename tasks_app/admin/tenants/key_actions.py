@@ -1,10 +1,4 @@
-"""Actions for one fairness key: change its weight and limits, pause it, resume it and lift its hold.
-
-`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
-says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
-changed while the form was open. `allowed` checks the operator's right and tenant, and returns the principal with which
-to call the domain. An action that names no form has the default one, which asks for a reason.
-"""
+"""Actions for one fairness key: change its weight and limits, pause it, resume it and lift its hold."""
 
 from typing import Any
 
@@ -22,9 +16,7 @@ ACTIONS = AdminActions()
 
 
 class KeySettingsForm(ActionForm):
-    """Edits the key `self.target`. The fields `starts`, `period` and `period_unit` together give `start_rate`."""
-
-    prefilled = ("weight", "max_running")  # These fields start with the key's current values.
+    prefilled = ("weight", "max_running")
     side_by_side = (limit_forms.RATE_FIELDS,)
     submit_label = _("Save")
 
@@ -53,7 +45,7 @@ class KeySettingsForm(ActionForm):
 
 
 def _seen_limits(key: FairnessKey) -> str:
-    """Returns the settings that must not change while the form is open. A key has no revision to compare."""
+    # A key has no revision, so its settings are compared.
     rate = None if key.start_rate is None else "{} / {} ms".format(*key.start_rate)
     return " · ".join("–" if value is None else str(value) for value in (key.weight, key.max_running, rate))
 
@@ -115,6 +107,5 @@ def _lift_hold(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
 def _amend(
     operator: Operator, right: Right, key: FairnessKey, changes: dict[str, Any], reason: str | None = None
 ) -> None:
-    """Checks the operator's right, and changes only the given settings of the key."""
     principal = allowed(operator, right, key.queue)
     queue_keys.amend(principal, key.queue_id, key.fairness_key, changes, actor=operator.actor, reason=reason)

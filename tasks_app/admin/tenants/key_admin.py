@@ -1,7 +1,7 @@
 """The admin pages of fairness keys: the list of keys with their own settings or a hold, and a page for any key.
 
-Any key can be used in a task without being declared. It has a `FairnessKey` row only while there is something to
-store: its own settings, a hold, or the recent starts that count against a start rate.
+A key needs no declaration. It has a row only while it has its own settings, a hold, or starts that count against a
+start rate.
 """
 
 from collections.abc import Callable
@@ -37,19 +37,14 @@ class PausedFilter(filters.OnlyFilter):
     condition = Q(paused=True)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        # A filter without an index searches only part of the table, and could miss a paused key. Marking this one as
-        # indexed makes the list search all keys with settings.
+        # A scan searches only part of the table, and could miss a paused key.
         mark_indexed(request)
         return super().queryset(request, queryset)
 
 
 @admin.register(FairnessKey)
 class FairnessKeyAdmin(OrbitModelAdmin):
-    """Serves the pages of fairness keys.
-
-    A key has a page whether or not it has a row. URLs therefore identify it by an *object ID*, which combines its
-    queue's ID and its name. `complete` and `get_object` overwrite the `pk` of each shown key with that ID.
-    """
+    # A key has a page even without a row, so the `pk` of each shown key is overwritten with its `object_id`.
 
     tenant_path = "queue__namespace_id"
     list_display = ("name", "shown_queue", "status", "weight", "concurrency_limit", "rate")
@@ -63,12 +58,10 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     object_actions = key_actions.ACTIONS
 
     def has_view_permission(self, request: HttpRequest, obj: FairnessKey | None = None) -> bool:
-        """Lets those users see keys who may see queues."""
         return bool(self.admin_site.get_model_admin(Queue).has_view_permission(request))
 
     @admin.display(description=_("queue"))
     def shown_queue(self, key: Any) -> str:
-        # The list sets `shows_namespace` on each row if the operator can see several namespaces.
         return str(key.queue if key.shows_namespace else key.queue.name)
 
     def routes(self) -> list[Route]:
@@ -90,8 +83,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
             return redirect("admin:tasks_app_queue_change", queue_id)
         return redirect(key_links.page(queue_id, name))
 
-    # -- Slow counts. The page of a queue or a key leaves them out at first, and then loads them from these views. In
-    # their context, `part` is the template that shows the counts, and `back` is the URL of that page.
+    # -- Slow counts, which the page of a queue or a key loads later. `part` is the template that shows them.
 
     def busiest_view(self, request: HttpRequest, queue_id: str) -> HttpResponse:
         self.authorize(request)
@@ -124,11 +116,10 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return super().get_queryset(request).filter(key_summary.HAS_SETTINGS | Q(held_until__gt=process_now_us()))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Finds a key by its name. The condition lists every queue, because the index of keys starts with the queue."""
+        """Lists every queue, because the index of keys starts with the queue."""
         return [Q(queue_id__in=list(Queue.objects.values_list("pk", flat=True)), fairness_key=term)]
 
     def complete(self, rows: list[Any]) -> None:
-        """Gives each row of the list its object ID, from which Django builds the row's link."""
         for key in rows:
             key.pk = key_links.object_id(key.queue_id, key.fairness_key)
 
@@ -170,7 +161,6 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return []
 
     def panel(self, target: FairnessKey, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, which is all that a key's page shows."""
         queue, name = target.queue, target.fairness_key
         row = key_summary.of_key(queue, name)  # None if counting would be slow
         unfinished = Task.objects.filter(queue_id=queue.pk, state__in=sorted(UNFINISHED), fairness_key=name)
@@ -196,11 +186,9 @@ def _figures(row: key_summary.KeyRow | None) -> list[tuple[StrOrPromise, str]]:
 
 
 def _own_queue(request: HttpRequest, queue_id: str) -> Queue | None:
-    """Returns the queue if it exists in one of the operator's applications, and otherwise None."""
     queues = filter_by_tenant(request, Queue.objects.select_related("namespace__application"), "application_id")
     return queues.filter(pk=queue_id).first() if is_id(queue_id) else None
 
 
 def _own_or_default(text_of: Callable[[Any], str], own: object, default: object) -> str:
-    """Formats the key's own limit, or the queue's default if the key has none."""
     return _("%(value)s (queue default)") % {"value": text_of(default)} if own is None else text_of(own)

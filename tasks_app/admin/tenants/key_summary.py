@@ -1,7 +1,6 @@
 """The status and figures of fairness keys, as the pages of queues and keys show them.
 
-A key's *gate* has its limits and their current use, and says why its tasks cannot start, if so. A `KeyReport` has the
-counts of a key's tasks.
+A key's *gate* has its limits and their current use, and says why its tasks cannot start, if so.
 """
 
 from collections.abc import Sequence

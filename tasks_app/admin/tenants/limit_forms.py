@@ -1,7 +1,6 @@
 """The form fields and texts for the limits that queues and applications have in common.
 
-A start rate is entered in three fields: the number of starts, the length of the period, and the period's unit. The
-value of a unit is its length in milliseconds.
+A start rate has three fields: the number of starts, the period, and its unit, whose value is in milliseconds.
 """
 
 from typing import Any, ClassVar, Final
@@ -63,7 +62,6 @@ class LimitsForm(ActionForm):
     period_unit = period_unit_field()
 
     def prepare(self) -> None:
-        """Fills the fields with the target's current limits. `ActionForm` calls this when the form is created."""
         if self.target is None:
             return
         current = {"max_running": self.target.max_running, "max_unfinished": self.target.max_unfinished}
@@ -74,7 +72,6 @@ class LimitsForm(ActionForm):
 
 
 def rate_values(rate: StartRate | None, names: tuple[str, ...] = RATE_FIELDS) -> dict[str, int]:
-    """Returns the initial values of the three fields, `names`, that describe a start rate."""
     if rate is None:
         return {}
     starts, per_ms = rate
@@ -101,7 +98,6 @@ def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> Star
 
 
 def limits_of(data: FormData) -> dict[str, Any]:
-    """Returns the limits in the cleaned data of a `LimitsForm`, named as the domain names them."""
     return {name: data[name] for name in ("max_unfinished", "max_running", "start_rate")}
 
 
@@ -114,7 +110,6 @@ def start_rate_text(rate: StartRate | None) -> str:
 
 
 def usage_text(used: int, limit: int | None) -> str:
-    """Formats the use of a limit, such as "3 / 10", or "3" if there is no limit."""
     return f"{used:,}" if limit is None else f"{used:,} / {limit:,}"
 
 
@@ -123,7 +118,6 @@ def limit_text(limit: int | None) -> str:
 
 
 def limit_rows(row: Application | Queue) -> list[tuple[StrOrPromise, str]]:
-    """Returns the label and value of each limit, for the page of a queue or an application."""
     return [
         (_("Concurrency limit"), limit_text(row.max_running)),
         (_("Unfinished task limit"), limit_text(row.max_unfinished)),
@@ -132,5 +126,4 @@ def limit_rows(row: Application | Queue) -> list[tuple[StrOrPromise, str]]:
 
 
 def _largest_unit(per_ms: int) -> tuple[int, Any, Any]:
-    """Returns the entry of `_UNITS` with the largest unit in which the period is a whole number."""
     return next(unit for unit in _UNITS if per_ms % unit[0] == 0)

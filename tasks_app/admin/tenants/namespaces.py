@@ -1,10 +1,4 @@
-"""The admin pages of namespaces: add one, and edit its limits.
-
-`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
-says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
-changed while the form was open. `is_global` refuses operators who are restricted to some applications. The modules of
-credentials and webhooks also add to `NAMESPACE_ACTIONS`.
-"""
+"""The admin pages of namespaces: add one, and edit its limits."""
 
 from typing import Any, Final
 
@@ -46,7 +40,7 @@ def _resource_limit() -> fields.Integer:
 
 
 class AddNamespaceForm(CreateForm):
-    advanced = ("default_priority", "resource_limit")  # in a collapsed section
+    advanced = ("default_priority", "resource_limit")
 
     application = fields.Select()  # `prepare` replaces it with one that offers the operator's applications
     name = fields.Name(label=_("Name"), help_text=_("Such as “live” or “staging”."))
@@ -78,7 +72,7 @@ class AddNamespaceForm(CreateForm):
 
 class NamespaceLimitsForm(ActionForm):
     submit_label = _("Save")
-    prefilled = NAMESPACE_LIMITS  # The three fields below start with the namespace's current values.
+    prefilled = NAMESPACE_LIMITS
 
     resource_limit = _resource_limit()
     max_plans = optional_limit(
@@ -105,7 +99,6 @@ def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
         resource_limit=data["resource_limit"],
     )
     namespace_id = tenants.add_namespace(operator, data["application"].pk, data["name"], settings)
-    # During the first setup, the next page is the list of remaining steps. Later it is the new namespace.
     address = getting_started.next_page(operator, Namespace, namespace_id)
     return Outcome(_("The namespace “%(name)s” was added.") % {"name": data["name"]}, address=address)
 
@@ -142,7 +135,6 @@ class NamespaceAdmin(CreatingAdmin):
     created = columns.time_column("created_at", _("Created"))
 
     def panel(self, target: Namespace, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, the summary on the object's page."""
         settings: list[tuple[Any, Any]] = [
             (_("Environment"), target.environment),
             (_("Priority policy"), target.get_policy_display()),

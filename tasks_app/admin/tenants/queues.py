@@ -1,13 +1,4 @@
-"""The admin pages of queues: add a queue, edit its settings, pause, resume and delete it.
-
-`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
-says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
-changed while the form was open. `allowed` checks the operator's right and tenant, and returns the principal with which
-to call the domain.
-
-A namespace has one of two priority policies. Under STRICT, the highest priority always runs first. Under AGED, priority
-only gives a task a head start.
-"""
+"""The admin pages of queues: add a queue, edit its settings, pause, resume and delete it."""
 
 from functools import partial
 from typing import Any, ClassVar, Final
@@ -57,10 +48,7 @@ _KEY_RATE_FIELDS: Final = ("key_starts", "key_period", "key_period_unit")
 
 
 class SettingsForm(LimitsForm):
-    """Edits a queue's limits, the default limits of its fairness keys, and the settings of the Strict policy.
-
-    The fields for the queue's own limits come from `LimitsForm`. `self.target` is the queue, or None for a new one.
-    """
+    """Edits a queue's limits, the default limits of its fairness keys, and the settings of the Strict policy."""
 
     submit_label: ClassVar[StrOrPromise | None] = _("Save")
     side_by_side = (*LimitsForm.side_by_side, _KEY_RATE_FIELDS)
@@ -136,13 +124,11 @@ class AddQueueForm(CreateForm, SettingsForm):
 
 
 def _settings_of(data: FormData) -> dict[str, Any]:
-    """Returns the settings in the cleaned data of a `SettingsForm`, named as the domain names them."""
     key_limits = {name: data[name] for name in ("key_max_running", "key_start_rate")}
     return {**limits_of(data), **key_limits, **_strict_settings(data)}
 
 
 def _strict_settings(data: FormData) -> dict[str, Any]:
-    """Returns the settings that only STRICT allows, with the default for each empty field."""
     return {name: default if data.get(name) in (None, "") else data[name] for name, default in _STRICT_DEFAULTS.items()}
 
 
@@ -156,7 +142,6 @@ def _strict_settings(data: FormData) -> dict[str, Any]:
 def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
     settings = QueueSettings(data["name"], **_settings_of(data))
     queue = tenants.add_queue(operator, data["namespace"], settings)
-    # During the first setup, the next page is the list of remaining steps. Later it is the new queue.
     address = getting_started.next_page(operator, Queue, queue.pk)
     return Outcome(_("The queue “%(name)s” was added.") % {"name": queue.name}, address=address)
 
@@ -170,7 +155,6 @@ def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
 )
 def _edit(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     principal = allowed(operator, Right.SET_QUEUE_LIMITS, queue)
-    # The hidden field `seen` has the queue's revision at the time when the form was opened.
     queues.change(principal, queue.pk, _settings_of(data), revision=int(data["seen"]), actor=operator.actor)
     return Outcome(_("The settings were saved."))
 
@@ -252,13 +236,11 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         css = {"all": ("orbit/queues.css",)}
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
-        """Returns the columns. A link to retrying tasks and the Pause button appear only if the user may use them."""
         retrying = "retrying_link" if request.user.has_perm("tasks_app.view_task") else "retrying"
         names = tuple(retrying if name == "retrying" else name for name in super().get_list_display(request))
         return (*names, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else names
 
     def complete(self, rows: list[Any]) -> None:
-        """Sets `waits` and `worker_count` on each queue of the list's page. The columns below read them."""
         waits = queue_waits.of_queues(rows)
         workers = wait_reasons.workers_per_queue(*{queue.namespace_id for queue in rows})
         for queue in rows:
@@ -315,11 +297,9 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
 
     @admin.display(description=_("Action"))
     def row_action(self, queue: Queue) -> str:
-        """Returns a Pause or a Resume button, whichever applies to the queue."""
         return self.row_button(queue, "pause", "resume")
 
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, the summary on the object's page."""
         principal = operator_of(target.namespace_id)  # It has every permission in the namespace.
         stats = statistics.of_queue(principal, target.queue_id, states=sorted(UNFINISHED))
         # `head_task_id` is the first due task in dispatch order. The page explains why it has not been claimed.

@@ -1,9 +1,5 @@
 """Admin pages of webhooks: add, edit, test, pause and delete them, rotate their secrets, and see deliveries.
 
-`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
-says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
-changed while the form was open. `is_at_once` skips the confirmation.
-
 A `Delivery` here is one request to a webhook's endpoint, and `is_taken` says that the endpoint accepted it. A webhook
 stores its `states` and `queue_ids` as text, separated by spaces.
 """
@@ -70,7 +66,7 @@ class WebhookForm(ActionForm):
             self.initial = {"name": hook.name, "url": hook.url, **chosen, **self.initial}
         else:
             self.initial.setdefault("states", ["FAILED", "UNKNOWN"])
-            # `key` is a hidden field of every `ActionForm`. It becomes the ID, so a form sent twice adds one webhook.
+            # The form's `key` becomes the ID, so a form sent twice adds one webhook.
             self.initial["key"] = new_id(database_now_us())
 
     def clean(self) -> None:
@@ -92,7 +88,6 @@ def _subscription(data: FormData) -> Subscription:
 
 
 def _response_text(delivery: Delivery) -> str:
-    """The HTTP status or the connection error, and the duration."""
     return f"{_CONNECTION_ERRORS.get(delivery.answer, f'HTTP {delivery.answer}')} ({delivery.ms} ms)"
 
 
@@ -192,7 +187,6 @@ class WebhookAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Task states"))
     def ends(self, hook: Webhook) -> str:
-        """Lists the task states that the webhook reports."""
         return ", ".join(str(_(TaskState(state).label)) for state in hook.states.split())
 
     @admin.display(description=_("Status"))
@@ -203,7 +197,6 @@ class WebhookAdmin(OrbitModelAdmin):
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
     def panel(self, target: Webhook, operator: Operator) -> dict[str, Any]:
-        """Returns the context of `panel_template`, the summary on the object's page."""
         recent = [Delivery(**stored) for stored in json.loads(target.recent)]
         return {
             "heading": target.name,

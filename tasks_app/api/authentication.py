@@ -1,7 +1,5 @@
 """Turns `Authorization: Bearer <token>` into a principal, or into 401 or 429.
 
-A *principal* is a credential's identity and permissions.
-
 Only failures are counted, so a valid credential is never blocked. Tokens have 256 random bits and cannot be guessed, so
 the limit only has to keep the log short and alert a misconfigured client. A count in each server's memory is enough.
 """
@@ -93,5 +91,4 @@ class AuthFailures:
 
 @functools.cache
 def failures() -> AuthFailures:
-    """Returns this process's count of authentication failures."""
     return AuthFailures(per_minute=settings.ORBIT.auth_failures_per_minute, clock=time.monotonic)

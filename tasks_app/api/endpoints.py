@@ -4,12 +4,13 @@ The checks run in a fixed order, and the first that fails decides the status:
 
     1. the route (404) and the method (405)
     2. the size of the body (413)
-    3. the credential (401), and its *actions*, which are its permissions (403)
+    3. the credential (401), and its actions (403)
     4. the media type (415)
     5. the IDs in the path, the query and the body (400)
     6. in the view: the object (404, 403), and then conflicts and limits (409, 429)
 
 `@operation` declares what a method needs. A method without it cannot be called: access is denied by default.
+`docs/internals/decisions/strict-json.md` says why the views use neither `request.data` nor serializers.
 """
 
 import hashlib
@@ -58,7 +59,7 @@ class Endpoint(APIView):
 
     http: HttpRequest
     operation: operation
-    principal: Principal  # the caller's credential: its namespace, actions and queue scope
+    principal: Principal
     query: Query
     document: JsonNode  # an absent optional body is an empty object
     resolved: Mapping[str, str] | None = None  # the reference in the path and its task's ID, for the response
@@ -100,11 +101,7 @@ class Endpoint(APIView):
             (self.kwargs["queue_id"],) = queues.ids_of(self.principal, [kwargs["queue_id"]]).values()
 
     def _set_principal(self) -> None:
-        """Authenticates the request, and checks that its credential has the operation's actions.
-
-        Some methods read the credential again in their own transaction (`reads_credential`), and so notice if it has
-        been revoked. They can start with a cached copy, which saves a query.
-        """
+        # A method that reads the credential again in its own transaction can start with a cached copy.
         cached = cached_principal(self.http) if self.operation.reads_credential else None
         # A cached principal that lacks an action is read again, because the action may have been granted since.
         if cached is not None and all(map(cached.may, self.operation.actions)):
@@ -132,7 +129,6 @@ class Endpoint(APIView):
         return queues.id_of(self.principal, queue)
 
     def queue_filter(self) -> str | None:
-        """Returns the ID of the queue in the parameters `QUEUE_FILTER`, if there is one."""
         return self.queue_id(self.query.name("queue"), self.query.identity("queue_id"))
 
     def idempotency_key(self) -> str:
@@ -156,8 +152,8 @@ class Endpoint(APIView):
     ) -> HttpResponse:
         """Responds with one page of a list.
 
-        `binding` identifies the list by its name, namespace and filters, and a cursor is valid only for the same
-        binding. `read(limit, after)` gets the position to continue from, which is None on the first page. It returns
+        `read(limit, after)` gets the position to continue from, which is None on the first page. It returns the items
+        and the next position, which is None on the last page. `document` serializes one item.
         the items and the next position, which is None on the last page. `document` serializes one item.
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")
@@ -186,7 +182,6 @@ class Endpoint(APIView):
         return HttpResponse(body, status=status, content_type=JSON, headers=headers)
 
     def handle_exception(self, exc: Exception) -> Any:
-        """Turns an exception from `initial()` or the method into the API's error response. REST framework calls it."""
         is_refusal = isinstance(exc, errors.OrbitError) and not isinstance(exc, errors.Unavailable)
         if self._principal_is_cached and is_refusal:
             try:
@@ -215,7 +210,6 @@ def _check_size(length: int, bytes_max: int) -> None:
 
 
 def _parse_body(request: HttpRequest, declared: operation, *, has_body: bool) -> JsonNode:
-    """Returns the parsed body, or an empty object if the request has none and the operation needs none."""
     if not has_body:
         if declared.body:
             raise errors.InvalidArgument.field("", "the body is required and must not be empty")

@@ -30,8 +30,6 @@ from tasks_app.shared.version import VERSION
 
 
 class ObservationCollector(Collector):
-    """Reads the stored observation at each scrape, and turns it into gauges."""
-
     def describe(self) -> Iterable[Metric]:
         return []  # otherwise the registry would call collect() at import time
 
@@ -46,7 +44,7 @@ class ObservationCollector(Collector):
         try:
             snapshot, is_readable = observation.latest(), True
         except Error as error:
-            telemetry.observation_unreadable(error)  # logs the error
+            telemetry.observation_unreadable(error)
             snapshot, is_readable = None, False
         yield _unlabeled_gauge(
             "orbit_observation_readable",
@@ -67,7 +65,6 @@ def _gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _observation_gauges(snapshot: Observation) -> Iterable[Metric]:
-    """Yields when the observation was taken, how long that took, and what it left out."""
     yield _unlabeled_gauge(
         "orbit_observation_timestamp_seconds", "Time of the latest observation", snapshot.taken_at / US_PER_SECOND
     )
@@ -136,7 +133,6 @@ def _application_gauges(snapshot: Observation) -> Iterable[Metric]:
 
 
 def _attention_gauges(snapshot: Observation) -> Iterable[Metric]:
-    """Yields the number and the age of the items that an operator must deal with."""
     attention = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
     attention_age = _gauge(
         "orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",)

@@ -21,8 +21,7 @@ class RequestContextMiddleware:
         with tracing.request(request.method or "", header_once(request, "traceparent")) as span:
             if span is None:  # Tracing is off.
                 return self._in_context(request)
-            # This first call creates the request's context, so that it names the new span. A W3C `traceparent` is the
-            # version "00", the trace ID, the span ID and the flags.
+            # This first call creates the request's context, so that it names the new span. "00" is the W3C version.
             context = context_of(request, traceparent="-".join(("00", *tracing.ids_of(span))))
             response = self._in_context(request)
             route = request.resolver_match.route if request.resolver_match else "no such path"
@@ -32,7 +31,6 @@ class RequestContextMiddleware:
             return response
 
     def _in_context(self, request: HttpRequest) -> HttpResponse:
-        """Handles the request with its ids bound to the log, and adds them to the response's headers."""
         context = context_of(request)
         client_id = header_once(request, "x-request-id")  # logged alongside the server's id, never used in its place
         logged = log_fields(request_id=context.request_id, traceparent=context.traceparent, client_id=client_id)

@@ -77,7 +77,6 @@ def instructions(example: dict[str, Any]) -> str:
 
 
 def _member_names(value: Any) -> Iterator[str]:
-    """Yields the keys of every object in a JSON value, at any depth."""
     if isinstance(value, dict):
         yield from value
         yield from _member_names(list(value.values()))

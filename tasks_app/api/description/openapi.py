@@ -2,9 +2,6 @@
 
 drf-spectacular finds the operations through the project's URLs; `complete` adds what they share. Other apps declare
 their operations in the same way, and register their schemas with `add_components`.
-
-An *action* is a permission of a credential, such as `tasks:read`. A *component* is a named schema, and `ref(name)`
-refers to one.
 """
 
 import inspect
@@ -169,7 +166,6 @@ class operation:
         return extend_schema(operation=document)(handler)
 
     def _document(self, path_ids: Sequence[str]) -> Schema:
-        """Returns the OpenAPI operation. `path_ids` are the names of the IDs in its path."""
         in_path = [
             Parameter(name, ref("Name" if name == "queue_id" else "Id"), _PATH_IDS.get(name, ""), True, location="path")
             for name in path_ids
@@ -193,8 +189,6 @@ class operation:
         return document
 
     def _responses_by_status(self, path_ids: Sequence[str]) -> dict[int, Schema]:
-        """Returns the OpenAPI responses: the declared successes, and every error that the operation can return."""
-        # A path can name a task by its reference. The response then has the member `resolved`, with the task's ID.
         optional_members = {"resolved": _RESOLVED} if "task_id" in path_ids else {}
         responses = {status: returns.document(optional_members) for status, returns in self.responses.items()}
         error_statuses = [*_COMMON_ERROR_STATUSES, *self.error_statuses]

@@ -19,8 +19,6 @@ _CLIENT_ID_LENGTH_MAX: Final = 128
 
 @dataclass(frozen=True)
 class RequestContext:
-    """The ids by which a request is known in logs and traces."""
-
     request_id: str
     # The next two are W3C `traceparent` values. If this server records traces, both name its span for the request.
     # Otherwise `own_span` is a made-up span in the caller's trace, and both are None if the caller sent no trace.
@@ -78,6 +76,5 @@ def header_values(request: HttpRequest, name: str) -> list[str]:
 
 
 def header_once(request: HttpRequest, name: str) -> str | None:
-    """The value of a header that came exactly once, else None."""
     values = header_values(request, name)
     return values[0] if len(values) == 1 else None

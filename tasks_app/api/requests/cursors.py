@@ -1,8 +1,4 @@
-"""Signed page cursors, valid only for the list and the filters that they were issued for.
-
-A cursor has a *position*, which says where the next page starts, and a hash of its *binding*. The binding is a list of
-JSON values that identifies the list: its name, the namespace and the filters.
-"""
+"""Signs page cursors. Each has a position and a hash of its binding, which are both plain JSON."""
 
 import contextlib
 import hashlib
@@ -18,10 +14,7 @@ _LENGTH_MAX: Final = 1024  # a position can be a fairness key of 512 bytes
 
 
 class _Utf8Json:
-    """Serializes a cursor as UTF-8 JSON.
-
-    Django's serializer escapes a character to as many as 12 bytes, which makes some cursors too long for a query.
-    """
+    # Django's serializer escapes a character to as many as 12 bytes, which makes some cursors too long for a query.
 
     def dumps(self, value: Any) -> bytes:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
@@ -31,7 +24,6 @@ class _Utf8Json:
 
 
 def sign_cursor(binding: Sequence[Any], position: Any) -> str:
-    """A cursor for `position` (plain JSON) in the list that `binding` describes: its name, namespace and filters."""
     return _signer().sign_object([_fingerprint(binding), position], serializer=_Utf8Json)
 
 

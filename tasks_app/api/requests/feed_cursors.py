@@ -1,8 +1,7 @@
 """Converts between places in a namespace's event feed and their cursors.
 
-The feed is ordered by *position*, a number that each event gets some time after its commit. A reader's `Place` is the
-position after which it continues. A place can also have a time `since`, and the reader then skips older events. The
-reader's time `complete_from` says which deleted events it has missed (see `feed_gaps.py`).
+A reader's `Place` is the position after which it continues, and a time `since` before which it skips events. Its time
+`complete_from` says which deleted events it has missed (see `feed_gaps.py`).
 
 A cursor stores one of four values:
 
@@ -115,5 +114,4 @@ def require_no_gap(principal: Principal, kinds: Collection[FeedEntryKind], start
 
 
 def _binding(principal: Principal) -> list[str]:
-    """Returns what a cursor is signed for, so that it is valid only for this namespace's feed."""
     return ["events", principal.namespace_id]

@@ -28,12 +28,10 @@ class Query:
         return values[0] if values else None
 
     def name(self, parameter: str) -> str | None:
-        """Printable text that is short enough to be a name or a key."""
         text = self.text(parameter)
         return None if text is None else require_name(parameter, text)
 
     def identity(self, name: str) -> str | None:
-        """Returns the parameter as an id of 32 hex digits."""
         text = self.text(name)
         return None if text is None else require_id(name, text)
 
@@ -104,7 +102,7 @@ def parse_query(query_string: str, known: Mapping[str, bool]) -> Query:
         if name in known and any("\0" in value or len(value) > _VALUE_LENGTH_MAX for value in given)
     ]
     if faults:
-        raise refusal(faults)  # one InvalidArgument that lists them all
+        raise refusal(faults)
     return Query(values)
 
 

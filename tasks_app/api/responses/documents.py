@@ -31,11 +31,7 @@ from tasks_app.wire.strict_json import JsonNode, parse_document
 
 
 def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = None) -> Document:
-    """Serializes a full task. `waiting` explains why it has not started.
-
-    `policy` says how the namespace applies priorities. Under STRICT, the priority is always shown. Under AGED, the
-    priority 0 is omitted.
-    """
+    """Serializes a full task. `waiting` explains why it has not started."""
     wait_reason = None if waiting is None else waiting_document(waiting)
     error = None if task.error is None else RawJson(task.error)
     payload = task.payload or "null"
@@ -75,8 +71,7 @@ def receipt_document(receipt: Receipt) -> Document:
 def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
     """Serializes the results of a batch, with a count per status, because a 200 does not mean that all succeeded.
 
-    `names` tell the client which result belongs to which item, and `member` is the JSON member that has the name. For a
-    batch of submissions, they are the idempotency keys and "idempotency_key".
+    Each result has its item's name in the member `member`, such as a submission's "idempotency_key".
     """
     items: list[Document] = []
     for index, (name, result) in enumerate(zip(names, results, strict=True)):
@@ -129,12 +124,10 @@ def queue_document(queue: Queue) -> Document:
 
 
 def key_document(report: KeyReport) -> Document:
-    """Serializes the settings and the counts of one fairness key."""
     return write(shapes.QueueKey, report)
 
 
 def plan_document(view: PlanView) -> Document:
-    """Serializes a plan, which is a recurring schedule, with its active version's definition as it was sent."""
     plan, blocked = view.plan, None
     if view.blocked is not None:
         task = {"task_id": view.blocked.task_id, "state": view.blocked.task_state}
@@ -157,7 +150,6 @@ def plan_version_document(version: PlanVersion) -> Document:
 
 
 def firing_document(firing: PlanFiring) -> Document:
-    """Serializes what happened at one of a plan's fire times."""
     return write(shapes.Firing, firing)
 
 

@@ -1,7 +1,4 @@
-"""The envelope of every response below `/v1`: `{"request_id", "data"}` or `{"request_id", "error"}`.
-
-User JSON is sent exactly as it was stored: `RawJson` marks text that is JSON already.
-"""
+"""The envelope of every response below `/v1`: `{"request_id", "data"}` or `{"request_id", "error"}`."""
 
 import json
 import re
@@ -10,16 +7,15 @@ from typing import Any
 
 from tasks_app.errors import OrbitError
 
-# `json.dumps` cannot embed raw text, so `dump` first writes a placeholder string, which is this mark and an index, and
-# then replaces it. The mark is a lone surrogate. Orbit's parsers and the databases refuse those, so no real string in a
-# response can be mistaken for a placeholder.
+# `json.dumps` cannot embed raw text, so `dump` writes this mark and an index, and then replaces them. The mark is a
+# lone surrogate, which Orbit's parsers and the databases refuse, so no real string can be mistaken for it.
 _RAW_MARK = "\udfff"
 _RAW_PLACEHOLDER = re.compile(f'"{_RAW_MARK}([0-9]+)"')
 
 
 @dataclass(frozen=True)
 class RawJson:
-    """JSON text that is embedded in a response verbatim."""
+    """JSON text that is embedded in a response verbatim, so that users' JSON is sent exactly as it was stored."""
 
     text: str
 

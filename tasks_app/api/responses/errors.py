@@ -76,7 +76,6 @@ def refusal_response(request: HttpRequest, error: errors.OrbitError) -> HttpResp
 
 
 def _translated(exception: Exception) -> errors.OrbitError:
-    """Returns the API's error for an exception. Anything unexpected becomes INTERNAL."""
     if isinstance(exception, errors.OrbitError):
         return exception
     if isinstance(exception, CommitOutcomeUnknown):

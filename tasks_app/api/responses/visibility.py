@@ -1,11 +1,7 @@
 """Builds the documents of tasks and plans with only what the calling credential may see.
 
-Two rules apply:
-
-- Payloads, results and errors need the permission to read. For example, a credential that may only cancel tasks gets
-  the canceled task in the response, but without its contents.
-- A credential can be limited to some queues, its *queue scope*. A task in those queues may have a parent or a plan in
-  another queue, and the IDs of such objects are left out. `principal.queue_scope` is None if there is no limit.
+Payloads, results and errors need the permission to read, even in the response to a cancel. A task in the queue scope
+may have a parent or a plan outside it, and the IDs of such objects are left out.
 """
 
 import os.path
@@ -32,11 +28,7 @@ _LISTS_OF_TASKS = ("holders", "unknown_children")  # the members of `Waiting.det
 
 
 def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False) -> Document:
-    """Returns the document of a whole task.
-
-    The payload is hidden without `tasks:read`, and for a sensitive task unless `reveal` is set. It is then null rather
-    than omitted, because the schema requires that member.
-    """
+    """Returns the document of a whole task. A hidden payload is null, because the schema requires that member."""
     (view,) = tasks(principal, [view])
     if view.is_sensitive and not reveal:
         view = replace(view, payload=None)
@@ -119,14 +111,13 @@ def firings(principal: Principal, page: tuple[list[PlanFiring], int | None]) -> 
 def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tuple[Sequence[PlanView], str | None]:
     """Returns a page of plans with a position that does not reveal the ID of a plan outside the scope.
 
-    `page` has the visible plans, and the ID of the last plan that was read. That ID becomes the cursor, which a client
-    can decode. If the last plan is a hidden one, its ID is therefore replaced with a made-up one, from which the list
-    continues in the same way.
+    A client can decode the cursor. So if the last plan that was read is a hidden one, its ID is replaced with a made-up
+    one, from which the list continues in the same way.
     """
     visible_plans, last_id = page
     if last_id is None or principal.queue_scope is None:
         return page
-    if visible_plans and visible_plans[-1].plan.plan_id == last_id:  # The last plan is a visible one.
+    if visible_plans and visible_plans[-1].plan.plan_id == last_id:
         return page
     later = Plan.objects.filter(namespace_id=principal.namespace_id, plan_id__gt=last_id).order_by("plan_id")
     next_id = later.values_list("plan_id", flat=True).first()
@@ -158,7 +149,6 @@ def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]
 
 
 def _versions_in_scope(principal: Principal, versions: QuerySet[PlanVersion]) -> set[tuple[str, int]]:
-    """Returns the plan ID and the number of each version that submits its task to a queue in the scope."""
     return {
         (version.plan_id, version.version)
         for version in versions.iterator()

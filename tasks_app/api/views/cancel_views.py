@@ -1,8 +1,7 @@
 """The view of `/v1/tasks:cancel`, which cancels the tasks that match a filter.
 
-One request handles only a page of tasks, so a client repeats it with the cursor from each response. Such a series of
-requests is a *run*. New tasks could keep a run going forever, so the first request fixes `created_to`, the time after
-which tasks are left out. The cursor has that time, and the position at which the next request continues.
+One request handles one page of tasks, and the series of requests that follow its cursors is a *run*. New tasks could
+keep a run going forever, so the first request fixes `created_to`, and the cursor carries it.
 """
 
 import time
@@ -103,7 +102,7 @@ class TasksCancel(Endpoint):
             start = Position(*values)
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
-            done = Cancellations()  # empty, so the counts of canceled tasks below are 0
+            done = Cancellations()
             matched, position = bulk_cancellation.count_page(self.principal, task_filter, start)
         else:
             ends_at = time.monotonic() + WORK_SECONDS
@@ -137,22 +136,17 @@ class TasksCancel(Endpoint):
         return _end_of_selection(task_filter)
 
     def _binding(self, task_filter: TaskFilter, scope: Scope, *, is_dry_run: bool) -> list[object]:
-        """Returns the values that a cursor is signed for. A request with other values cannot use the cursor.
-
-        They include `is_dry_run`, because a real run that continued from a dry run's cursor would skip tasks.
-        """
+        """Includes `is_dry_run`, because a real run that continued from a dry run's cursor would skip tasks."""
         return ["cancel", self.principal.namespace_id, *astuple(task_filter), scope.name, is_dry_run]
 
 
 def _scope(body: CancelSelection) -> Scope:
-    """Returns what to cancel with a task. CHILDREN is its descendants; TREE adds their replays and later children."""
     if body.tree:
         return Scope.TREE
     return Scope.CHILDREN if body.children else Scope.TASK
 
 
 def _end_of_selection(task_filter: TaskFilter) -> int:
-    """Returns the filter's `created_to`, but at most now, so that the run ends even while new tasks keep arriving."""
     just_after_now = database_now_us() + 1  # `created_to` is exclusive.
     return just_after_now if task_filter.created_to is None else min(task_filter.created_to, just_after_now)
 

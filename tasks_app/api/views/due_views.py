@@ -1,10 +1,7 @@
 """The views through which a worker learns what work is waiting, and shortens the waits of postponed tasks.
 
-A worker *postpones* a task that it cannot start yet, for example to keep a rate limit. If it can run such tasks sooner
-than it expected, it asks Orbit to *advance* them.
-
-These requests list a worker's queues and handlers, as does `hello`, the message with which a worker connects. So they
-have the same `HELLO_…` limits.
+A worker *postpones* a task that it cannot start yet, for example to keep a rate limit, and may later ask Orbit to
+*advance* it. These requests list a worker's queues and handlers as its `hello` does, so they have the same limits.
 """
 
 from typing import Annotated, Final
@@ -101,7 +98,6 @@ class ReadyHandlers(Endpoint):
         responses={200: Returns(page(_QUEUE_HANDLERS), "A page of queues.")},
     )
     def get(self, request: Request) -> HttpResponse:
-        # The arguments identify the list for its cursors, read a page of queues, and serialize one queue.
         return self.respond_with_page(
             ["ready-handlers", self.principal.namespace_id],
             lambda limit, after: ready_handlers.page(self.principal, limit=limit, after=after),

@@ -34,7 +34,7 @@ def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:
     if len(parts) != items + 1 or not all(map(_TIME.fullmatch, parts)):
         raise InvalidArgument.field(_HEADER, f"must be {_FORMAT}")
     sent_at, *times = map(int, parts)
-    # The sender's clock may differ from the database's. Comparing `sent_at` with the current time shows by how much.
+    # The sender's clock may differ from the database's.
     correction = clock_correction(sent_at)
     return [time + correction for time in times]
 

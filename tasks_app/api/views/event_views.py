@@ -1,8 +1,4 @@
-"""Views of a task's events and logs, and of a namespace's event feed.
-
-An event gets its *position* in the feed some time after its commit. A `Place` is where a reader is in the feed: a
-position, and a time `since` before which events are skipped. A `since` of 0 skips none.
-"""
+"""Views of a task's events and logs, and of a namespace's event feed."""
 
 from functools import partial
 from typing import Final
@@ -31,10 +27,7 @@ TAG: Final = "events"
 
 class _Events(Endpoint):
     def serialize(self, event: Event, since: int = 0, complete_from: int = 0) -> Document:
-        """Serializes an event, with the cursor from which `GET /v1/events?after=` continues behind it.
-
-        The cursor has the event's position and the reader's two times. An event without a position has its ID.
-        """
+        """Serializes an event, with the cursor from which `GET /v1/events?after=` continues behind it."""
         place = event.event_id if event.position is None else Place(event.position, since)
         return event_document(event, feed_cursor(self.principal, place, complete_from))
 
@@ -104,16 +97,14 @@ class Feed(_Events):
         response = self.respond(document)
         if not items:
             watched = {"namespace_id": self.principal.namespace_id, "complete_from": complete_from, **end._asdict()}
-            # This does not block. It asks the server to delay the response, and to run the request again after a new
-            # event. `_start` then gets `end` back from `earlier_wait`.
+            # When the server runs the request again, `_start` gets `end` back from `earlier_wait`.
             long_polling.hold(self.http, response, wait_ms, kind="events", **watched)
         return response
 
     def _start(self) -> Start:
         """Returns the place from which to read the feed.
 
-        After a wait, the request runs again and continues where it was. If it evaluated `after=now` again, it would
-        skip the event that woke it.
+        After a wait, it continues where it was. Evaluating `after=now` again would skip the event that woke it.
         """
         wait_state = long_polling.earlier_wait(self.http)
         if "position" in wait_state:

@@ -139,9 +139,8 @@ class OutboxCancel(Endpoint):
         tasks = self.body(OutboxCancels).tasks
         requests = {task.task_id: task.request() for task in tasks}
         without_scope = [task.task_id for task in tasks if task.scope is None]
-        # `scope` says whether a cancel covers the task's descendants. A *flow* is a task that only coordinates its
-        # children, and canceling it always cancels them too. Without a scope, a flow is skipped here, and gets no item
-        # in the response. The relay then sends that cancel in a request of its own.
+        # Canceling a flow always cancels its children. Without a scope, a flow gets no item in the response, and the
+        # relay then sends that cancel in a request of its own.
         for task_id in flows_among(without_scope):
             del requests[task_id]
         answers = cancel_for_relay(self.principal, requests, self.actor)

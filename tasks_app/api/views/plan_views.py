@@ -1,11 +1,4 @@
-"""Views of `/v1/plans`.
-
-A *plan* is a recurring schedule with numbered versions of its definition, of which one is active. A *firing* records
-what happened at one of its fire times. A *source* is a program that declares plans in its code.
-
-The functions of `visibility` remove what the caller's credential may not see. The first argument of `respond_with_page`
-identifies the list, so that its cursors are valid for no other.
-"""
+"""Views of `/v1/plans`."""
 
 from dataclasses import asdict
 from typing import Annotated, Final
@@ -124,7 +117,6 @@ class PlanSyncRequest(Message):
 
 
 def _definition(principal: Principal, holder: JsonNode) -> PlanDefinition:
-    """Reads the member `definition` of the object `holder`."""
     return with_queue_id(principal, read_definition(holder.members()["definition"]))
 
 
@@ -200,7 +192,6 @@ class PlansDelete(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         body = self.body(PlanName)
-        # With `renamed`, this also finds a plan that had the name before its task was renamed.
         plan_ids = editing.ids_of(self.principal, body.name, renamed=body.renamed)
         for plan_id in plan_ids:
             deletion.delete_plan(self.principal, plan_id, actor=self.actor)
@@ -407,4 +398,4 @@ class PlanTrigger(TaskEndpoint):
         self.body(Empty)
         traceparent = self.context.traceparent
         accepted = firing.trigger(self.principal, plan_id, key=key, actor=self.actor, traceparent=traceparent)
-        return self.accepted(accepted.receipt, accepted.task)  # the same response as for a submitted task
+        return self.accepted(accepted.receipt, accepted.task)

@@ -1,7 +1,4 @@
-"""Views of `/v1/queues`: queues, their pauses, holds and statistics, and the settings of their fairness keys.
-
-The first argument of `respond_with_page` identifies a list, so that its cursors are valid for no other.
-"""
+"""Views of `/v1/queues`: queues, their pauses, holds and statistics, and the settings of their fairness keys."""
 
 from typing import Annotated, Any, Final
 
@@ -196,8 +193,6 @@ class QueueStats(Endpoint):
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         states = self.query.choices("state", TaskState.values) or TaskState.values
         stats = statistics.of_queue(self.principal, queue_id, states={*states, *UNFINISHED})
-        # `head` explains why the first due task waits. `visibility.waiting` removes the tasks that the caller may not
-        # see.
         head = None if stats.head_task_id is None else wait_reasons.explain(stats.head_task_id)
         return self.respond({"stats": statistics_document(stats, visibility.waiting(self.principal, head))})
 

@@ -1,7 +1,4 @@
-"""Lets the views below `/v1/tasks/{task_id}` accept a task's reference in place of its ID.
-
-A reference is a second ID of a task, which a client can compute from the idempotency key.
-"""
+"""Lets the views below `/v1/tasks/{task_id}` accept a task's reference in place of its ID."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -33,7 +30,6 @@ def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> C
             found = references.resolve(view.principal.namespace_id, task_id)
             if found is None:
                 raise
-        # `Endpoint` adds this to the response, so that the client can tell which task was found.
         view.resolved = {"reference": task_id, "task_id": found}
         return method(view, request, found)
 

@@ -1,8 +1,4 @@
-"""Views that replay and dismiss dead letters.
-
-A *dead letter* is a FAILED task that nobody has dealt with. To *replay* a task is to create a new one from it. To
-*dismiss* it is to remove it from the dead letters without that.
-"""
+"""Views that replay and dismiss dead letters."""
 
 from typing import Annotated, Final
 
@@ -90,7 +86,7 @@ class TaskReplay(TaskEndpoint):
             actor=self.actor,
             traceparent=self.context.traceparent,
         )
-        return self.accepted(receipt, task=None)  # This reads the new task, and responds as for a submission.
+        return self.accepted(receipt, task=None)
 
 
 class TasksReplay(TaskEndpoint):
@@ -122,7 +118,6 @@ class TasksReplay(TaskEndpoint):
             limit=body.limit,
             priority=body.priority,
         )
-        # `is_over()` becomes true when the request's time is up or its client has disconnected.
         with self.batch_budget() as is_over:
             items = bulk_replay.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
         sources = [item.source_task_id for item in items]

@@ -114,11 +114,9 @@ class TasksRunNow(Endpoint):
         )
 
     def _binding(self, criteria: run_now.Criteria, *, is_dry_run: bool) -> list[object]:
-        """Returns the values that a cursor is signed for. A request with other values cannot use the cursor."""
         return ["run-now", self.principal.namespace_id, *astuple(criteria), is_dry_run]
 
 
 def _as_of(body: RunNowSelection) -> int:
-    """Returns the time after which new and newly failed tasks are left out: `as_of` if given, but at most now."""
     given, now_us = instant_of(body.as_of), database_now_us()
     return now_us if given is None else max(0, min(given, now_us))

@@ -1,7 +1,4 @@
-"""The view that lists halted sequences.
-
-A sequence is *halted* while its head has failed and has been neither replayed nor dismissed.
-"""
+"""The view that lists the sequences whose head has failed, and has been neither replayed nor dismissed."""
 
 from typing import Final
 
@@ -37,7 +34,6 @@ class HaltedSequences(Endpoint):
         responses={200: Returns(page(_HALTED_SEQUENCE), "A page of sequences.")},
     )
     def get(self, request: Request) -> HttpResponse:
-        # `_read` returns finished documents, so the function that serializes an item is just `dict`.
         return self.respond_with_page(["halted sequences", self.principal.namespace_id], self._read, dict)
 
     def _read(self, limit: int, after: halts.Position | None) -> tuple[list[Document], halts.Position | None]:

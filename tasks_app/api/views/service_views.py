@@ -1,7 +1,6 @@
 """Views of the health probes and of `/metrics`.
 
-Orbit's server answers two probes itself, without calling these views: `/healthz` always, and `/readyz` while it shuts
-down. `@safe_only` allows only GET and HEAD. A `Node` is the row of one server, and its *roles* are what it serves.
+Orbit's server answers two probes itself, without these views: `/healthz` always, and `/readyz` while it shuts down.
 """
 
 import hmac

@@ -1,20 +1,8 @@
 """Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks.
 
-These are REST framework views, but they have no serializers and do not read `request`. Before a method runs,
-`Endpoint.initial()` in `endpoints.py` checks the request against the method's `@operation`, and leaves the input on
-the view:
-
-    self.principal   the caller's credential, which has the action that the operation requires
-    self.query       the query string, in which only the declared parameters are allowed
-    self.document    the JSON body; `self.body(X)` checks it against the declaration `X`, and returns it as one
-    self.http        Django's `HttpRequest`, for headers
-
-`request.data` and a serializer would lose what Orbit needs. A payload is stored exactly as it was sent, and ordinary
-parsing turns `1.10` into `1.1`. It also hides duplicate keys, and a serializer ignores unknown fields and converts
-types, all of which Orbit refuses. `docs/internals/decisions/strict-json.md` has the reasons.
-
-A serializer's three jobs are done elsewhere. The declarations validate requests, `documents.py`
-builds the responses, and `@operation` describes each method in the OpenAPI document.
+These are REST framework views, but they use neither `request.data` nor serializers. A payload is stored exactly as it
+was sent, and ordinary parsing turns `1.10` into `1.1`. It also hides duplicate keys, and a serializer ignores unknown
+fields and converts types, all of which Orbit refuses (docs/internals/decisions/strict-json.md).
 """
 
 import contextlib
@@ -128,10 +116,9 @@ class TaskEndpoint(Endpoint):
         *,
         from_acceptance: bool = False,
     ) -> Submission:
-        """Combines a validated task with its idempotency key, its digest and the request's actor and trace.
+        """Builds the submission of a validated task.
 
-        `enqueued_at` is when the task entered an outbox. Its delay and deadline count from then, unless
-        `from_acceptance` is set.
+        A task's delay and deadline count from `enqueued_at`, when it entered an outbox, unless `from_acceptance`.
         """
         content_digest = digest(submit, self.principal.policy)
         return Submission(
@@ -153,7 +140,6 @@ class TaskEndpoint(Endpoint):
             yield lambda: time.monotonic() >= ends_at or is_disconnected()
 
     def respond_with_task(self, task_id: str, **more: Any) -> HttpResponse:
-        """Responds with the task as it is after a change."""
         task = reads.find(self.principal, task_id)
         if task is None:
             raise NotFound("the task was changed, but was pruned before it could be returned")
@@ -175,7 +161,7 @@ class Tasks(TaskEndpoint):
         parameters=[IDEMPOTENCY_KEY],
         responses=ACCEPTED_RESPONSES,
         error_statuses=[404, 409],
-        reads_credential=True,  # The transaction reads the credential again, so authentication may use a cached copy.
+        reads_credential=True,
     )
     def post(self, request: Request) -> HttpResponse:
         key = self.idempotency_key()
@@ -262,7 +248,7 @@ class TaskBatch(TaskEndpoint):
         body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
         body_depth_max=limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS,
         responses={200: Returns(ref("BatchResult"), "One result per item, in order.")},
-        reads_credential=True,  # If authentication then uses a cached copy, it sets `_principal_is_cached`.
+        reads_credential=True,
     )
     def post(self, request: Request) -> HttpResponse:
         if header_values(self.http, "idempotency-key"):
@@ -288,10 +274,8 @@ class TaskBatch(TaskEndpoint):
     def _refuse_if_unusable(self, verdicts: set[batches.Verdict], is_over: Callable[[], bool]) -> None:
         """Refuses the whole request if no item was accepted because the credential or the database is unusable.
 
-        Normally, authentication notices a revoked credential or an outage, and the response is 401 or 503. But this
-        request used a cached principal, so without this check, it would get a 200 in which every item has failed.
-
-        A verdict here is the result of one item. Its UNKNOWN is not the task state: the task may or may not exist.
+        With a cached principal, a revoked credential or an outage would otherwise give a 200 in which every item has
+        failed. A verdict here is the result of one item. Its UNKNOWN is not the task state: the task may exist or not.
         """
         if batches.Verdict.ACCEPTED in verdicts or is_over():
             return
@@ -301,7 +285,7 @@ class TaskBatch(TaskEndpoint):
             with reading() as tx:
                 tx.row("SELECT 1")
         else:
-            self.authorize()  # reads the credential again, and raises if it is no longer valid
+            self.authorize()
 
 
 class Task(Endpoint):
@@ -342,8 +326,7 @@ class Task(Endpoint):
             if message is not None:
                 document["progress"]["message"] = message
         response = self.respond_with_etag({"task": document})
-        # A long poll can run this method several times. `hold` does not block: it asks the server to delay the response
-        # and to run the request again after a change. In that later run, `earlier_wait` returns `watched`.
+        # A long poll can run this method several times. In a later run, `earlier_wait` returns `watched`.
         if seen_revision is None:  # Use the revision that the task had when the request first ran, before any wait.
             seen_revision = long_polling.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen_revision:  # The client has seen this revision, so wait for the next one.
@@ -420,7 +403,6 @@ class TaskCancel(TaskEndpoint):
         body = self.body(CancelRequest)
         scope = Scope.CHILDREN if body.children else Scope.TASK
         done = trees.cancel_task(self.principal, task_id, Cancel(self.actor, body.reason, scope, int(body.revision)))
-        # A flow is a task that only coordinates its children. They are canceled with it, whatever the scope.
         if scope is Scope.TASK and not children.is_flow(self.principal.namespace_id, task_id):
             return self.respond_with_task(task_id)
         return self.respond_with_task(task_id, children_canceled=done.descendants, refused=done.refused_ids)
@@ -501,7 +483,6 @@ class ReconcileRequest(Message):
 class TaskReconcile(TaskEndpoint):
     """Records the caller's decision about a task whose outcome is UNKNOWN."""
 
-    # A step is *open* if it must not run twice, and the task was interrupted while running it.
     @operation(
         "reconcile_task",
         action=Action.TASKS_RECONCILE,
@@ -523,7 +504,6 @@ class TaskReconcile(TaskEndpoint):
 
 
 def _filter(query: Query, queue_id: str | None) -> TaskFilter:
-    """Builds the task list's filter from the query string."""
     parent_task_id, with_results = query.identity("parent_task_id"), query.flag("results") or False
     if with_results and parent_task_id is None:
         raise InvalidArgument.field("results", "requires parent_task_id")
@@ -545,5 +525,4 @@ def _filter(query: Query, queue_id: str | None) -> TaskFilter:
 
 
 def _list_binding(namespace_id: str, filters: TaskFilter) -> list[object]:
-    """Returns the values that the task list's cursors are signed for, which ties them to these filters."""
     return ["tasks", namespace_id, *astuple(replace(filters, with_results=False))]

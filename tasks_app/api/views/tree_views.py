@@ -1,7 +1,4 @@
-"""Views that count a task's children, and cancel a task with all its descendants.
-
-`@accepts_reference` lets the path name a task by its reference instead of its ID.
-"""
+"""Views that count a task's children, and cancel a task with all its descendants."""
 
 from typing import Annotated
 

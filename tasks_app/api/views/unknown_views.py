@@ -71,7 +71,6 @@ class UnknownTasks(Endpoint):
             last_id = tasks[limit - 1].task_id if len(tasks) > limit else None
             return tasks[:limit], last_id
 
-        # A cursor is signed for these values, so it is valid only with the same filters.
         binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, tag]
         return self.respond_with_page(binding, read, unknown_task_document)
 

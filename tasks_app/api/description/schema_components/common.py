@@ -1,8 +1,4 @@
-"""Schemas of errors, and of the values that several resources use.
-
-The first argument of `response_object` lists the *optional* members.
-`ref(name)` refers to a schema by its name in this package.
-"""
+"""Schemas of errors, and of the values that several resources use."""
 
 from collections.abc import Mapping
 from typing import Annotated, Final
@@ -64,7 +60,7 @@ class Empty(Message):
 SCHEMAS: Final[Mapping[str, Schema]] = {
     "ApiError": response_object(
         ["retry_after_ms", "details"],
-        # The keys of `STATUS` are the error codes. BATCH_STOPPED has no HTTP status, as only a batch's item has it.
+        # BATCH_STOPPED has no HTTP status, because only a batch's item has it.
         code=one_of([*STATUS, "BATCH_STOPPED"]),
         message=STRING,
         retry_after_ms=COUNT,

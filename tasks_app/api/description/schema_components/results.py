@@ -1,7 +1,4 @@
-"""The schemas that no declaration gives: those of stored JSON, and of the results of requests.
-
-The first argument of `response_object` lists the *optional* members. `ref(name)` refers to a schema by its name.
-"""
+"""The schemas that no declaration gives: those of stored JSON, and of the results of requests."""
 
 from collections.abc import Mapping
 from typing import Final

@@ -82,10 +82,7 @@ def path(text: str) -> Path:
 
 
 def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> dict[str, Any]:
-    """Returns the values of those options in `names` that are on the command line.
-
-    With the prefix "app_", for example, the option `--app-max-running` is returned under the name "max_running".
-    """
+    """Returns the options in `names` that were given. With the prefix "app_", `--app-max-running` is "max_running"."""
     return {name: options[prefix + name] for name in names if options[prefix + name] is not None}
 
 

@@ -69,10 +69,7 @@ def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, ac
 
 
 def refresh_policy(path: Path) -> None:
-    """Writes the namespace's current priority policy, AGED or STRICT, to a credentials file.
-
-    Clients may read the file at any time, so it is replaced in one step.
-    """
+    """Updates the priority policy in a credentials file, in one step, because clients may read it at any time."""
     members = json.loads(path.read_text(encoding="utf-8"))
     namespace = Namespace.objects.filter(pk=members.get("namespace_id")).first()
     if namespace is not None and namespace.policy != members.get("policy"):

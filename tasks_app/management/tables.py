@@ -10,7 +10,6 @@ ABSENT = "-"
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Columns as wide as their widest cell, two spaces between them."""
     cells = [[ABSENT if cell is None else str(cell) for cell in row] for row in [headings, *rows]]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     return "\n".join(

@@ -101,7 +101,6 @@ class Command(ServerCommand):
         for warning in _likely_mistakes(request):
             self.stderr.write(f"warning: {warning}")
         with arguments.as_command_errors():
-            # This creates the file first, then runs `bootstrap`, and returns the JSON members that it has written.
             members = write_credential_file(options["output"], lambda: bootstrap(request, actor=ACTOR), actor=ACTOR)
         self.stdout.write(
             f"application {request.application}, namespace {request.namespace} ({members['policy']}),"
@@ -130,7 +129,6 @@ def _bootstrap_request(options: dict[str, Any]) -> BootstrapRequest:
 
 
 def _likely_mistakes(request: BootstrapRequest) -> list[str]:
-    """Values that are valid, but probably not what was meant."""
     mistakes = [
         f"--queue {name!r} is one queue with a comma in its name; repeat --queue to create several"
         for name in request.queues

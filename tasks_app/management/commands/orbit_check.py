@@ -67,7 +67,6 @@ class Command(ServerCommand):
             self.stdout.write(f"everything holds ({seconds:.1f} s)")
 
     def _run_checks(self, names: Sequence[str], *, prints_each: bool) -> dict[str, list[Finding]]:
-        """Returns the findings of each check. With `prints_each`, it prints them as soon as the check has ended."""
         by_check: dict[str, list[Finding]] = {}
         for name in names:
             by_check[name] = list(checks.run_check(name))
@@ -90,7 +89,6 @@ class Command(ServerCommand):
 
 
 def _repair(findings: list[Finding]) -> list[Finding]:
-    """Repairs the wrong counters, and returns the findings that it repaired."""
     repaired = []
     for finding in findings:
         if finding.drift and checks.repair(finding.drift, actor=ACTOR):

@@ -107,10 +107,7 @@ class Command(ServerCommand):
             self.stdout.write(subcommand(options))
 
     def _confirm_lockout(self) -> None:
-        """Warns that revoking locks a Django project out, and asks for confirmation at a terminal.
-
-        A script is not asked, because one that blocks a leaked key must not be held up.
-        """
+        """Asks only at a terminal, because a script that blocks a leaked key must not be held up."""
         self.stderr.write(PROJECT_WARNING)
         if sys.stdin.isatty():
             self.stderr.write("This cannot be undone. Type 'yes' to revoke the credential:")
@@ -119,7 +116,6 @@ class Command(ServerCommand):
 
 
 def _is_in_use_by_project(credential_id: str) -> bool:
-    """Whether a Django project uses this credential, whose token it derives from its SECRET_KEY."""
     credential = Credential.objects.filter(pk=credential_id).first() if is_id(credential_id) else None
     return credential is not None and project_credentials.is_in_use_by_project(credential)
 
@@ -171,7 +167,6 @@ def _rotate(options: dict[str, Any]) -> str:
 
 
 def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
-    """Runs `issue` in a transaction, writes the JSON members that it returns to a new file, and returns a message."""
     members = write_credential_file(path, lambda: run_transaction(issue), actor=ACTOR)
     return f"credential {members['credential_id']} → {path} (mode 0600)"
 

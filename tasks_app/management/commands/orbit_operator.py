@@ -60,13 +60,10 @@ class Command(ServerCommand):
 
 
 def _change(options: dict[str, Any]) -> str:
-    """Changes one user; returns a message that describes the new setting."""
     user = get_user_model().objects.filter(username=options["user"]).first()
     if user is None:
         raise CommandError(f"no such user: {options['user']}")
     if options["verb"] == "second-factor":
-        # This creates the file and then enables the second factor. If the write fails, it calls `undo` and reports
-        # `undone`.
         write_secret_file(
             options["output"],
             lambda: _for_authenticator(*second_factors.enable(user, actor=ACTOR)),
@@ -85,7 +82,6 @@ def _change(options: dict[str, Any]) -> str:
 
 
 def _for_authenticator(url: str, recovery_codes: list[str]) -> str:
-    """A QR code for the terminal, its URL as text, and the recovery codes."""
     qr_text = io.StringIO()
     code = qrcode.QRCode()
     code.add_data(url)

@@ -83,9 +83,10 @@ class LosesOneAnswer:
 
     def __init__(self, orbit: Any) -> None:
         self._orbit = orbit
+        self.credentials = orbit.credentials
 
-    def submit_tasks(self, items: Any) -> Any:
-        self._orbit.submit_tasks(items)
+    def call(self, request: Any) -> Any:
+        self._orbit.call(request)
         raise ConnectionLost("the answer was lost")
 
 

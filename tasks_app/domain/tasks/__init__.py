@@ -6,5 +6,13 @@ those whose outcome is unknown. docs/internals/architecture.md has a map.
 
 Most operations lock their tasks (`records`), collect the changes in a `Ledger` (`ledger`), and write them with `flush`.
 A function whose name ends in `_in` runs in a transaction that its caller has opened.
-`crash_points.point` marks a place at which tests can pause or kill the process. It does nothing in production.
+
+These terms recur in the subpackages:
+
+- A *plan* is a schedule, and a *burst* is a debounce group.
+- A *hold* is a pause of a queue or fairness key that a snoozing task has asked for.
+- A *budget* is the number of starts that a rate limit still allows.
+- An *open step* must not run twice, and has begun without a known outcome.
+- A *dead letter* is a failed task that has been neither replayed nor dismissed.
+- The *recovery* follows the restore of a backup, and *marks* each task that may have run since with `restored_at`.
 """

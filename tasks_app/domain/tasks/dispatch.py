@@ -1,11 +1,7 @@
 """Commits a tenant's finishes, releases and starts, and a claim, in one transaction. Here, that is called a *cycle*.
 
-A transaction costs about the same for one task as for thirty. The rules are those of the separate operations. If the
-shared transaction fails or waits for a lock, it is retried in parts, so that a claim or start never delays a finish.
-`workers_app/connections/commit_queues.py` collects the items and calls `run_cycle`.
-
-An *item* is one finish, release or start that a worker has sent. A `StartBatch` has the items' locked tasks and the
-limits that were read with them. `FirstRead` is a claim's first query of the index, which can share that round trip.
+A transaction costs about the same for one task as for thirty. If the shared transaction fails or waits for a lock, it
+is retried in parts, so that a claim or start never delays a finish.
 """
 
 from collections.abc import Sequence
@@ -29,8 +25,6 @@ _CLAIM_AGAIN = ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
 
 
 class Cycle(NamedTuple):
-    """What one cycle has committed."""
-
     results: list[Result]  # one for each item; LOCKED means that it must be sent again
     claimed: ClaimOutcome | None  # None if there was no claim, or if it failed
 
@@ -57,10 +51,10 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
         if _mixes_starts_with_others(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         log_fallback("dispatch cycle", error)
-        return run_cycle(items)  # This commits the items without the claim.
+        return run_cycle(items)
     attempts.pass_crash_points(items, "committed")
     if cycle.claimed is not None:
-        claims.committed(cycle.claimed)  # This records the claim's metrics.
+        claims.committed(cycle.claimed)
     return cycle
 
 
@@ -70,7 +64,6 @@ def _mixes_starts_with_others(items: Sequence[Item]) -> bool:
 
 
 def _adds_hold(items: Sequence[Item]) -> bool:
-    """Whether a finishing task snoozes and pauses its queue or fairness key."""
     return any(isinstance(item, FinishItem) and item.snooze and item.snooze.hold for item in items)
 
 
@@ -104,7 +97,7 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
 def _lock_and_read_for_claim(
     tx: Tx, items: Sequence[Item], request: ClaimRequest
 ) -> tuple[StartBatch, FirstRead | None]:
-    """Locks the items' tasks. The same round trip reads the claim's limits and, where possible, its `FirstRead`."""
+    """Locks the items' tasks. The same round trip reads the claim's limits and, where possible, its index."""
     first_read = None if _may_advance_sequence(items) else plan_first_read(tx, request)
     limits_query = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
     if first_read is None:
@@ -114,10 +107,7 @@ def _lock_and_read_for_claim(
 
 
 def _may_advance_sequence(items: Sequence[Item]) -> bool:
-    """Whether a task of a sequence finishes, which a `successor_queue_id` shows.
-
-    The claim must then read the index after the finish, to see the next task of the sequence.
-    """
+    """Whether a task of a sequence finishes. The claim must then read the index afterwards, to see the next task."""
     return any(isinstance(item, FinishItem) and item.successor_queue_id for item in items)
 
 
@@ -129,7 +119,6 @@ def _claim(
     items: Sequence[Item],
     results: Sequence[Result],
 ) -> ClaimOutcome:
-    """Claims in the cycle's transaction, after its items have been applied to the ledger."""
     if not _all_slots_freed(items, results):
         return _CLAIM_AGAIN
     if ledger.makes_tasks_claimable:
@@ -145,7 +134,6 @@ def _all_slots_freed(items: Sequence[Item], results: Sequence[Result]) -> bool:
 
 
 def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:
-    """Claims in a transaction of its own. Returns None if that fails."""
     try:
         return claims.claim(request, within_seconds=SHARED_SECONDS_MAX)
     except Exception as error:  # The finishes are committed, and their results must be returned.

@@ -1,15 +1,10 @@
 """Starts, renews, finishes and releases attempts on behalf of workers.
 
-Each operation takes a batch of items and returns one result per item. It runs one transaction, which locks the tasks,
-collects each item's changes in a `Ledger`, and writes them with `flush`. The rules for one item are in
-`starting.py`, `renewing.py`, `finishing.py` and `releasing.py`. `rules/endings.py` decides whether a finished task is
-retried.
+Each operation runs one transaction, and returns one result per item. It is safe to repeat if a COMMIT gets no reply.
 
 An item must match the attempt id and fencing token in the locked row, so a worker that has lost its lease is refused
 however late its message arrives. A refused item never affects the others. With `wait=False`, an item whose task is
 locked by another transaction is answered LOCKED, and the caller tries again.
-
-Every operation is safe to repeat, so `run_idempotent_transaction` simply runs it again if a COMMIT gets no reply.
 """
 
 from collections.abc import Iterator, Sequence
@@ -39,11 +34,10 @@ _VERBS: dict[type[Item], str] = {FinishItem: "finish", ReleaseItem: "release", S
 
 
 def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
-    """Commits any mix of finishes, releases and starts, each of which moves a task to another state.
+    """Commits any mix of finishes, releases and starts.
 
-    - A `FinishItem` records an outcome. It is answered COMMITTED, ALREADY if it is repeated, or LOST if it is late.
-      Its `next_start` can name a *successor*: a reserved task for the slot that becomes free. `Result.next` answers
-      that start. If the finish freed the slot but `Result.next` is None, the successor needs a `StartItem`.
+    - A `FinishItem` is answered COMMITTED, ALREADY if it is repeated, or LOST if it is late. `Result.next` answers the
+      start of its successor. If the finish freed the slot but that is None, the successor needs a `StartItem`.
     - A `ReleaseItem` requeues a task that has not run. It keeps its position, and no attempt is counted.
     - A `StartItem` starts an attempt. A worker may run a task only after STARTED, which also answers a repeated start.
     """
@@ -55,11 +49,7 @@ def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
 
 
 def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Query] = ()) -> StartBatch:
-    """Locks the tasks of the items and of their successors with one statement.
-
-    Returns a `StartBatch`, which has the locked tasks, and the limits and credentials that the starts must satisfy.
-    `claim_queries` are sent in the same round trip, for a claim that shares the transaction.
-    """
+    """Locks the tasks of the items and their successors. `claim_queries` are sent in the same round trip."""
     starts = [item for item in items if isinstance(item, StartItem)]
     for item in items:
         if isinstance(item, FinishItem) and item.next_start is not None:
@@ -83,7 +73,6 @@ def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Re
     finished = [_with_successor(ledger, batch, item, result) for item, result in zip(finishes, finished, strict=True)]
     started = starting.start_all(ledger, batch, starts)
 
-    # Put the results back into the order of the items.
     by_kind: dict[type[Item], Iterator[Result]] = {
         FinishItem: iter(finished),
         ReleaseItem: iter(released),
@@ -93,7 +82,6 @@ def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Re
 
 
 def _with_successor(ledger: Ledger, batch: StartBatch, item: FinishItem, finished: Result) -> Result:
-    """Starts the successor that a finish names, if its slot is free. Returns `finished` with the start's result."""
     if item.next_start is None or finished.answer not in FREES_SLOT:
         return finished
     return replace(finished, next=starting.start_successor(ledger, batch, item.next_start))
@@ -116,13 +104,12 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
 
 
 def release_in(ledger: Ledger, items: Sequence[AttemptRef], *, wait: bool) -> list[Result]:
-    """Releases attempts in the caller's transaction. The caller flushes the ledger."""
+    """The caller flushes the ledger."""
     tasks = LockedTasks(ledger.tx, {item.task_id for item in items}, wait=wait)
     return [releasing.release_one(ledger, tasks, item) for item in items]
 
 
 def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
-    """Runs the transaction, and repeats it if another one has spent the starts that a rate limit allowed."""
     for _ in range(_RATE_LIMIT_RACES_MAX):
         try:
             return _move_once(items, wait=wait)
@@ -139,7 +126,6 @@ def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool =
             batch.treat_budgets_as_spent()
         ledger = Ledger(tx)
         results = move_in(ledger, batch, items)
-        # This writes the ledger, and subtracts the starts from what their rate limits allow.
         starting.flush_and_spend(ledger, batch)
         pass_crash_points(items, "before_commit")
         return results
@@ -148,6 +134,5 @@ def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool =
 
 
 def pass_crash_points(items: Sequence[Item], boundary: str) -> None:
-    """Passes the crash point of each kind of item, such as `finish.committed`. Fault tests stop the server there."""
     for kind in set(map(type, items)):
         crash_points.point(f"{_VERBS[kind]}.{boundary}")

@@ -1,7 +1,4 @@
-"""Logs why a shared transaction is retried in parts. If the parts succeed, nothing else would reveal a bug.
-
-A *shared* transaction combines several operations, such as finishes and a claim, to save commits.
-"""
+"""Logs why a transaction shared by several operations is retried in parts. Nothing else would reveal a bug in it."""
 
 from tasks_app.databases.transactions import is_database_unavailable
 from tasks_app.domain.limits.quotas import RunningLimit
@@ -14,7 +11,6 @@ _EXPECTED = (RunningLimit, BudgetConflict, OrbitError, PoolSaturated)  # lost ra
 
 
 def log_fallback(what: str, error: Exception) -> None:
-    """Logs the error of the shared transaction called `what`, unless it is a normal result of load."""
     if is_database_unavailable(error):
         telemetry.database_failed(what, error)
     elif not isinstance(error, _EXPECTED):

@@ -1,7 +1,6 @@
 """Ends an attempt, when its worker reports an outcome or its lease expires.
 
-`rules/endings.py` decides the attempt's `Ending`: whether the task succeeds, fails, is retried, waits or becomes
-UNKNOWN. This module gathers the facts for that decision, and records it. `attempts.move` runs the transaction.
+`rules/endings.py` decides what becomes of the task. This module gathers the facts for that decision, and records it.
 """
 
 from collections.abc import Sequence
@@ -33,7 +32,6 @@ _REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Repor
 
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
-    """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
     late_reports = LateReports(ledger, items)
     declarations = Declarations(ledger.tx, tasks.rows.values())
     results: list[Result] = []
@@ -42,7 +40,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
         digest = item.digest()
         report_key = (item.ref.attempt_id, digest)
         running_row = tasks.running(item.ref)
-        if item.ref.task_id in tasks.busy:  # Another transaction has locked it, so the answer is LOCKED.
+        if item.ref.task_id in tasks.busy:
             result = tasks.refusal(item.ref)
         elif report_key in committed:
             result = replace(committed[report_key], answer=Answer.ALREADY)
@@ -92,7 +90,6 @@ def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None
 def _accept_shutdown_report(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
 ) -> Result:
-    """Stores the report, and leaves the task running until its lease ends (see `shutdown_reports.py`)."""
     if declarations.has_stopped(row):
         return Result(item.ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
     shutdown_reports.store(ledger, row, item, digest)
@@ -100,7 +97,6 @@ def _accept_shutdown_report(
 
 
 def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarations) -> None:
-    """Ends the attempt as its worker reported before the lease ended."""
     item, digest, stopped_at = shutdown_reports.read(row)
     ending = _decide_ending(ledger.tx, row, item, declarations, stopped_at=stopped_at)
     _record_metrics(ledger.tx, row, item, ending)
@@ -114,14 +110,10 @@ def _apply_shutdown_report(ledger: Ledger, row: TaskRow, declarations: Declarati
 def _decide_ending(
     tx: Tx, row: TaskRow, item: FinishItem | None, declarations: Declarations, *, stopped_at: int | None = None
 ) -> Ending:
-    """Returns how the attempt ends. `item` is the worker's report, which an expired lease does not have.
+    """Returns how the attempt ends. An expired lease has no `item`. `stopped_at` is when a shutdown ended it.
 
-    `stopped_at` is when the worker's shutdown ended the attempt, if it did.
-
-    If nobody knows whether the attempt took effect, the ending depends on what its worker declared about the handler.
-    After a crash, for example, an atomic task may be retried, whereas a task with a reconcile function becomes UNKNOWN
-    and gets an inquiry, which this function opens. Reading the declaration takes a query, so a first decision is made
-    without it, and stands unless the effect is in doubt.
+    If the attempt's effect is in doubt, the ending depends on what its worker declared, and an inquiry may be opened.
+    Reading the declaration takes a query, so a first decision is made without it.
     """
     assert row.attempt_id is not None
     report = Report.LEASE_ENDED if item is None else item.outcome
@@ -164,15 +156,12 @@ def _may_have_waited(row: TaskRow) -> bool:
 def _is_effect_in_doubt(row: TaskRow, report: Report, ending: Ending) -> bool:
     """Whether the attempt may have taken effect unnoticed, so that repeating or failing the task could be wrong."""
     if ending.retry_at is not None:
-        # In the retry mode ON_REQUEST, the task itself has asked for the retry, and so knows that its attempt had no
-        # effect. In any other mode, Orbit retries without knowing that.
+        # Only under ON_REQUEST has the task itself asked for the retry, knowing that its attempt had no effect.
         return not row.retry_on_request
     return ending.state is TaskState.UNKNOWN or report is Report.LEASE_ENDED
 
 
 def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
-    """Returns why the report is invalid, or None if it is valid."""
-    # `ending.invalid` means that the task's row does not allow this report. That has two possible causes.
     if ending.invalid and item.outcome is Report.CANCELED:
         return "CANCELED is valid only after a cancellation request, the deadline or the attempt timeout"
     if ending.invalid:
@@ -186,7 +175,6 @@ def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
 
 
 def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> None:
-    """Records the attempt's run time after the commit, or counts its lost lease."""
     if item.outcome is not Report.LEASE_ENDED:
         run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
         tx.after_commit(lambda: recorder.ran((row.queue_id, row.handler_ref), run_seconds))
@@ -197,8 +185,7 @@ def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> N
 def _hold_other_tasks(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
     """Keeps the other tasks of the queue or fairness key from starting during the snooze, if it asks for that.
 
-    For example, a task has met the rate limit of an API that the others call too. The hold therefore applies even if
-    this task does not snooze after all, because it was canceled or has expired.
+    The others may meet the same rate limit of an API, so the hold applies even if this task is canceled or has expired.
     """
     until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
     if snooze.hold is Hold.QUEUE:
@@ -208,7 +195,6 @@ def _hold_other_tasks(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
 
 
 def _move_task(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem) -> None:
-    """Lets the task snooze or wait if it asked to, and otherwise ends or retries it."""
     may_wait = ending.event is EventType.WAITING  # A task that was canceled or has expired may not.
     if may_wait and item.snooze is not None:
         _snooze(ledger, row, item.ref.attempt_id, item.snooze)
@@ -220,7 +206,6 @@ def _move_task(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem) -
 
 
 def _snooze(ledger: Ledger, row: TaskRow, attempt_id: str, snooze: Snooze) -> None:
-    """Suspends the task for the time that it asked for, and notes that on its attempt."""
     until = ledger.tx.now_us + snooze.after_ms * US_PER_MS
     ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
     waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
@@ -229,15 +214,13 @@ def _snooze(ledger: Ledger, row: TaskRow, attempt_id: str, snooze: Snooze) -> No
 def _count_retry_of_ended_task(ledger: Ledger, row: TaskRow, item: FinishItem) -> None:
     """Counts a retry that the worker has reported, although the task has ended and so has no event for it.
 
-    A worker reports Celery's `self.retry()` as a wait with an error. If the retry goes to another queue, a new task
-    continues there, and the worker has this one canceled. The statistics should still show a retry.
+    Celery's `self.retry()` is reported as a wait with an error. If it goes to another queue, this task is canceled.
     """
     if item.wait is not None and item.error is not None:
         ledger.count_retry(row)
 
 
 def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
-    """Moves a RUNNING task to the state in `ending`. `item` is the worker's report, if there is one."""
     error = error_to_store(row, ending, item)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error.json, "error_code": error.code}
     if ending.state is TaskState.SUCCEEDED:
@@ -258,7 +241,6 @@ def _end_or_retry(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
 
 
 def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
-    """Returns the changes that lower a retried task's priority by one, if its queue asks for that and it can be."""
     if _read_retry_priority(ledger, row.queue_id) != RetryPriority.LOWER:
         return {}
     # Under the policy STRICT, the tier is the negated priority, so the two must change together.

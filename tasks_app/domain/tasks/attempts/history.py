@@ -1,7 +1,4 @@
-"""Reads recorded attempts, with the errors and late reports that workers sent for them.
-
-A *late report* is an outcome that arrived after its attempt had been given up as lost.
-"""
+"""Reads recorded attempts, with the errors and late reports that workers sent for them."""
 
 from collections.abc import Sequence
 from typing import Final

@@ -24,18 +24,13 @@ class _StoredAttempt(NamedTuple):
 
 
 class LateReports:
-    """Answers those reports of one batch whose attempts are not running."""
-
     def __init__(self, ledger: Ledger, items: Sequence[FinishItem]) -> None:
         self._ledger = ledger
         self._items = items
         self._attempts: dict[tuple[str, str], _StoredAttempt] | None = None
 
     def answer(self, item: FinishItem, digest: bytes, row: TaskRow | None) -> Result:
-        """Returns ALREADY if this same report has ended the attempt. Otherwise records the report, and returns LOST.
-
-        `digest` is the hash of the report, and `row` is the locked task, or None if there is no such task.
-        """
+        """Returns ALREADY if this same report has ended the attempt. Otherwise records the report, and returns LOST."""
         ledger, ref = self._ledger, item.ref
         if self._attempts is None:  # After an outage every report is late, so one query serves the whole batch.
             self._attempts = self._read_attempts()
@@ -55,7 +50,6 @@ class LateReports:
         return Result(ref.attempt_id, Answer.LOST)
 
     def _read_attempts(self) -> dict[tuple[str, str], _StoredAttempt]:
-        """Returns all attempts of the batch, by their own and their task's ID."""
         tx = self._ledger.tx
         table = f"orbit_attempt{tx.dialect.force_primary_key()}"
         rows = tx.rows(
@@ -66,7 +60,6 @@ class LateReports:
         return {(attempt_id, task_id): _StoredAttempt(token, digest) for attempt_id, task_id, token, digest in rows}
 
     def _store(self, item: FinishItem, row: TaskRow) -> None:
-        """Stores the report with its attempt, unless that has a late report already."""
         report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
         if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
             report = {"outcome": item.outcome.name}  # Erasure runs only once, so a result or error would stay forever.

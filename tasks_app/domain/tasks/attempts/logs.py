@@ -29,8 +29,6 @@ class Lines:
 
 
 def append(items: Sequence[Lines]) -> None:
-    """Adds the lines to their attempts' logs, in one transaction."""
-
     def run(tx: Tx) -> None:
         attempt_id_of = attrgetter("attempt_id")
         # Sorting also makes concurrent transactions lock the rows in the same order.
@@ -69,8 +67,6 @@ def joined(before: Lines, more: Lines) -> Lines:
 
 @dataclass(frozen=True, slots=True)
 class AttemptLog:
-    """The retained log of one attempt. `written_at` is the time of the last write, in microseconds."""
-
     attempt_id: str
     number: int
     text: str

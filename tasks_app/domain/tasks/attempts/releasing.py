@@ -1,7 +1,6 @@
-"""Returns a task that a worker has not run to its queue. `attempts.move` runs the transaction.
+"""Returns a task that a worker has not run to its queue.
 
-If a task is safe to repeat, a claim can start it instead of only reserving it. The worker may then never run it, for
-example because the offer was not sent. In that case the release has `ref.unsent`, and the start is undone.
+A claim can start a task that is safe to repeat. If the worker never gets it (`ref.unsent`), the start is undone.
 """
 
 from typing import Any
@@ -17,10 +16,8 @@ _RELEASES_BEFORE_BACKOFF = 20  # some releases are normal: drains and lowered li
 
 
 def release_one(ledger: Ledger, tasks: LockedTasks, ref: AttemptRef) -> Result:
-    """Releases a reserved task, or a task that was started by its claim but has not run (`ref.unsent`)."""
     row = tasks.rows.get(ref.task_id)
     expected_state = TaskState.RUNNING if ref.unsent else TaskState.RESERVED
-    # A refusal is LOCKED if another transaction has locked the task, and otherwise LOST.
     if row is None or not row.is_held_by(ref, expected_state):
         return tasks.refusal(ref)
     if ref.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
@@ -50,10 +47,8 @@ def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
     # attempt or a yield had a good reason, and do not count.
     unstarted_claims = row.fencing_token - (row.restored_at or 0) - row.attempts - row.yields
     excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
-    # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`, and then doubles with each count. It is meant for workflows
-    # that restart without progress. Adding that number makes the delay begin with the first excess claim.
+    # `restart_interval_us` is 0 up to `IDLE_RESTARTS_FREE`, so adding that begins the delay at the first excess claim.
     delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
     if not delay_us:
         return {}
-    # Claims do not see the YIELDED lane. The task returns to its own lane at `visible_at`.
     return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us}

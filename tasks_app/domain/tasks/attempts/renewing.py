@@ -1,11 +1,7 @@
-"""Extends the leases of running attempts and records their progress. `attempts.renew` runs the transaction.
+"""Extends the leases of running attempts and records their progress.
 
-A task's row has three times. `lease_until` is the stored end of the lease. `stop_by` is when the attempt must have
-ended: its deadline or timeout, plus a grace period. `granted_until` is the end that the worker receives, and is never
-after `stop_by`. A renewal that arrives after `granted_until` is refused.
-
-Usually `lease_until` equals `granted_until`. But a task with a key or a deadline must not end while its worker is still
-stopping it (`TaskRow.keeps_place`). For such a task, even refused renewals extend `lease_until` beyond `stop_by`.
+A renewal after `granted_until` is refused. If the task must not end while its worker is still stopping it
+(`TaskRow.keeps_place`), even a refused renewal extends `lease_until`.
 """
 
 from collections import Counter
@@ -35,15 +31,12 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     ids_with_progress_event = {item.ref.task_id for item in items if item.percent is not None and item.with_event}
     may_emit_progress = _below_progress_limit(tx, tasks.rows, ids_with_progress_event & tasks.rows.keys())
     refused = [item.ref for item in items if _renewable(tx, tasks, item.ref) is None]
-    # This records that the refused attempts still run, and returns the IDs of the few that need not stop: Celery tasks
-    # that nothing would repeat or reconcile.
     may_continue = late_attempts.note_renewals(tx, tasks.rows, refused)
     for item in items:
         row, attempt_id = _renewable(tx, tasks, item.ref), item.ref.attempt_id
         if row is None:
             refused_row = tasks.rows.get(item.ref.task_id)
             _keep_place(ledger, refused_row, item.ref)
-            # If the task is UNKNOWN, its inquiry is put off, because the attempt is evidently still running.
             inquiry_rows.restart_wait(tx, refused_row, item.ref, is_running=True)
             results.append(replace(tasks.refusal(item.ref), may_continue=attempt_id in may_continue))
             continue
@@ -62,19 +55,16 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
 
 
 def _renewable(tx: Tx, tasks: LockedTasks, ref: AttemptRef) -> TaskRow | None:
-    """Returns the task if the attempt still owns it, and its `granted_until` has not passed."""
     row = tasks.running(ref)
     return row if row is not None and row.granted_until > tx.now_us else None
 
 
 def _keep_place(ledger: Ledger, row: TaskRow | None, ref: AttemptRef) -> None:
-    """Keeps a task RUNNING after a refused renewal, if it must not end before its code has stopped."""
     if row is not None and row.keeps_place and row.is_held_by(ref, TaskState.RUNNING):
         ledger.note(row, changes={"lease_until": lease_end(row, ledger.tx.now_us)})
 
 
 def lease_end(row: TaskRow, now_us: int) -> int:
-    """Returns when a lease granted now ends. That is after `stop_by` only if the task keeps its place."""
     end = now_us + settings.ORBIT.lease_ms * US_PER_MS
     return end if row.keeps_place else min(end, row.stop_by)
 
@@ -83,7 +73,7 @@ def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str
     """Returns the tasks whose attempt had fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
     if not task_ids:
         return set()
-    # IDs begin with their time, and `id_floor` is the lowest ID of a time, so comparing IDs compares times.
+    # IDs begin with their time, so comparing IDs compares times.
     index = tx.dialect.force_index("event_of_task")
     recent_events = tx.rows(
         f"SELECT task_id, event_id FROM orbit_event{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"

@@ -23,7 +23,6 @@ class StoredReport(NamedTuple):
 
 
 def is_shutdown_report(item: FinishItem) -> bool:
-    """Whether the worker gave up the attempt because it was shutting down and its time for that ran out."""
     return item.outcome is Report.LEASE_ENDED and item.error is not None and item.error.code == DRAIN_EXPIRED
 
 
@@ -35,7 +34,6 @@ def store(ledger: Ledger, row: TaskRow, item: FinishItem, digest: bytes) -> None
 
 
 def read(row: TaskRow) -> StoredReport:
-    """Returns the report that `store` has stored for the task's running attempt."""
     assert row.attempt_id is not None
     attempt = Attempt.objects.values_list("error", "report_digest", "stopped_at")
     error_text, digest, stopped_at = attempt.get(pk=row.attempt_id)

@@ -1,14 +1,7 @@
-"""Decides whether a reserved task may start, and moves it to RUNNING. `attempts.move` runs the transaction.
+"""Decides whether a reserved task may start, and moves it to RUNNING.
 
-Limits and credentials may have changed since the claim, so a start checks them again:
-
-1. `lock_and_authorize` locks the tasks. It reads their limits, and the credential of each *starter*: the worker session
-   that asks for a start.
-2. `start_all` starts or refuses each task. It answers LEASE_LOST if the reservation or the credential is no longer
-   valid, LIMITED if a limit, a hold or a paused handler or key prevents the start for now, and LOCKED if another
-   transaction has locked the task.
-3. `flush_and_spend` writes the changes, and subtracts the starts from the *budgets*. A budget is the number of starts
-   that a rate limit still allows.
+Limits and credentials may have changed since the claim, so a start checks them again. The caller runs
+`lock_and_authorize`, `start_all` and `flush_and_spend`, in that order.
 """
 
 from collections import defaultdict
@@ -73,7 +66,6 @@ class StartBatch:
     keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
 
     def limits_of(self, row: TaskRow) -> list[_StartLimits]:
-        """Returns the limits of a reserved task: those of its fairness key, if any, its application and its queue."""
         limits = [self.applications[row.application_id], self.queues[row.queue_id]]
         of_key = self.limits_of_key(row)
         return limits if of_key is None else [of_key, *limits]
@@ -105,9 +97,7 @@ def lock_and_authorize(
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
-    `also_lock` names further tasks, such as those that finish in this transaction. If the transaction also makes a
-    claim, `claim_queries` are sent along: first the query for the claim's limits, and then its reads of the index. The
-    rows of those reads become `claim_rows`. The limits of fairness keys take another round trip.
+    `claim_queries` are the query for a claim's limits, and then its reads of the index, whose rows become `claim_rows`.
     """
     if not items:
         return _lock_without_starts(tx, also_lock, claim_queries, wait=wait)
@@ -116,8 +106,7 @@ def lock_and_authorize(
     queries = [queue_limits.of_tasks_query(tx, task_ids)]
     queries += [principal_query(tx, credential_id) for credential_id in credential_ids]
     claim_index_reads = claim_queries[1:]  # The claim's query for limits is left out: limits are read for the starts.
-    # `LockedTasks` sends the queries `with_clock` after its lock, and keeps their rows in `also_read`. The rows of the
-    # limits include the database's time, from which `by_queue` sets the transaction's clock.
+    # The rows of the limits include the database's time, from which `by_queue` sets the transaction's clock.
     tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_index_reads])
     limit_rows, *principal_rows = tasks.also_read[: len(queries)]
     limits = queue_limits.by_queue(tx, limit_rows)
@@ -144,7 +133,6 @@ def lock_and_authorize(
 def _lock_without_starts(
     tx: Tx, task_ids: Collection[str], claim_queries: Sequence[Query], *, wait: bool
 ) -> StartBatch:
-    """Locks the tasks of a transaction that has no starts. Limits are read only if it makes a claim."""
     tasks = LockedTasks(tx, task_ids, wait=wait, with_clock=claim_queries)
     limit_rows, *claim_rows = tasks.also_read  # Without `claim_queries`, the only result is the clock.
     limits = queue_limits.by_queue(tx, limit_rows) if claim_queries else {}
@@ -152,7 +140,6 @@ def _lock_without_starts(
 
 
 def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
-    """Reads the limits of the tasks' fairness keys, and returns them by queue and key."""
     keys_by_queue: dict[str, set[str]] = defaultdict(set)
     for row in rows:
         if row.fairness_key is not None:
@@ -166,7 +153,6 @@ def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _Start
 
 
 def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
-    """Returns what is left of a gate's limits. A gate has the limits of one queue, application or fairness key."""
     starts_left = None if gate.budget is None else gate.budget.left(tx.now_us)
     return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
 
@@ -201,10 +187,10 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
-    """Starts, in the transaction of a finish, the attempt that the worker wants to run next in the freed slot.
+    """Starts a finish's successor, or returns None if the start must be requested separately.
 
-    The start must not delay the finishes. So this returns None, and the start must be requested separately, in three
-    cases: the task is locked, recorded steps must be read for it, or it has a start budget, whose update can fail.
+    The start must not delay the finishes. So it is left out if the task is locked, recorded steps must be read for it,
+    or it has a budget, whose update can fail.
     """
     if _needs_separate_start(batch, item):
         return None
@@ -219,7 +205,7 @@ def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
 
 
 def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[str, str]:
-    """Maps each task that has recorded steps to the session that starts it, if that session supports steps."""
+    """Maps each task that has recorded steps to the session that starts it."""
     sessions: dict[str, str] = {}
     for item in items:
         row = tasks.rows.get(item.ref.task_id)
@@ -229,10 +215,7 @@ def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[st
 
 
 def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:
-    """Starts one attempt, or says why not. A task that is still reserved but may not start is requeued or expires.
-
-    `steps_fit` is False if the task's recorded steps do not fit into the response to the session.
-    """
+    """Starts one attempt, or says why not. A task that is still reserved but may not start is requeued or expires."""
     ref = item.ref
     row = batch.tasks.rows.get(ref.task_id)
     if row is None or row.namespace_id != ref.namespace_id or row.fencing_token != ref.fencing_token:
@@ -249,8 +232,6 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
         return Result(ref.attempt_id, answer, lease_until=row.granted_until)
     answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
-        # After a restore from a backup, the task may already have run. If it has a reconcile function, that function
-        # must check this first.
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
             return Result(ref.attempt_id, Answer.LEASE_LOST)
@@ -265,7 +246,6 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
 
 
 def _spend_start_of_fairness_key(ledger: Ledger, batch: StartBatch, row: TaskRow) -> None:
-    """Notes the start in the ledger if the task's fairness key has a rate limit. `flush` then spends it."""
     key_limits = batch.limits_of_key(row)
     if row.fairness_key is not None and key_limits is not None and key_limits.budget is not None:
         ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
@@ -348,7 +328,6 @@ def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
 
 
 def _spend(tx: Tx, table: str, key: str, limits_by_id: Mapping[str, _StartLimits]) -> None:
-    """Subtracts the starts from the budgets in `table`, whose primary key is `key`. Raises `BudgetConflict`."""
     for owner_id, limits in sorted(limits_by_id.items()):
         if limits.budget is not None and limits.spent:
             statement = spend_statement(table, key, owner_id, amount=limits.spent, now_us=tx.now_us)

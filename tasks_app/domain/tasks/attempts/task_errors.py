@@ -23,8 +23,6 @@ _RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so 
 
 
 class StoredError(NamedTuple):
-    """A task's columns `error` and `error_code`."""
-
     json: str | None
     code: str | None
 
@@ -33,7 +31,6 @@ _NO_ERROR = StoredError(None, None)
 
 
 def error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> StoredError:
-    """Returns the task's error. `item` is the worker's report, if there is one."""
     reported = _NO_ERROR
     if item is not None and item.error is not None:
         reported = StoredError(item.error_json(), item.error.code)

@@ -1,11 +1,7 @@
 """Keeps a task from repeating work whose record was lost when the database was restored from a backup.
 
-A task that is unfinished in the backup may have run afterwards. The *recovery* that follows a restore marks each task
-that may have run (`rules/restores.py`).
-
-A marked task that must not run twice becomes UNKNOWN (`make_unknown`). One that is safe to repeat runs again. It may
-have steps or children that must not run twice, but Orbit cannot know that beforehand. So Orbit asks about each of them
-when the task reaches it.
+A marked task that must not run twice becomes UNKNOWN. One that is safe to repeat runs again. Orbit cannot know
+beforehand whether it has steps or children that must not run twice, so it asks about each when the task reaches it.
 """
 
 from typing import Final
@@ -25,10 +21,7 @@ _MESSAGE: Final = "the database was restored from a backup, and this {} may have
 
 
 def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = None) -> None:
-    """Makes a locked, unfinished task UNKNOWN because it may have run after the backup, and opens its inquiry.
-
-    `step_details` describes the task's open step, if it has one.
-    """
+    """Makes a locked, unfinished task UNKNOWN, and opens its inquiry. `step_details` describes its open step."""
     if row.state is TaskState.UNKNOWN and _is_looking_for_completion_record(row):
         return  # That record is in the project's database, so it also shows whether the task ran after the backup.
     subject = "task" if step_details is None else "step"
@@ -43,7 +36,6 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
         ledger.note(row, event=EventType.UNKNOWN, data=data, changes=changes)
     else:
         ledger.move(row, TaskState.UNKNOWN, event=EventType.UNKNOWN, data=data, changes=changes)
-    # With an open step, the inquiry is about that step, and is opened only if the step has a reconcile function.
     if row.steps == Steps.OPEN:
         inquiry_rows.open_if_declared(ledger.tx, row, UNDECLARED)
     else:
@@ -51,9 +43,7 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
 
 
 def _is_looking_for_completion_record(row: TaskRow) -> bool:
-    """Whether an open inquiry asks a worker for the record that an atomic task commits together with its work."""
-    # A RESTORED inquiry looks for the record only if it has an `ending`: the state that the task gets if there is no
-    # record. An inquiry is open while it has a `due_at`.
+    # A RESTORED inquiry looks for the record only if it has an `ending`. An inquiry is open while it has a `due_at`.
     seeks_record = Q(kind=InquiryKind.ATOMIC) | Q(kind=InquiryKind.RESTORED, ending__isnull=False)
     return Inquiry.objects.filter(seeks_record, pk=row.task_id, due_at__isnull=False).exists()
 
@@ -66,9 +56,8 @@ def must_not_start(row: TaskRow) -> bool:
 def mark_of_replay(source: Task) -> int:
     """Returns the time of the recovery that marks a replay of `source`, or 0.
 
-    The replay inherits the mark if its own work may have been done after the backup. There are two such cases. If
-    `source` ended before the recovery, it may have been replayed already. If `source` is safe to repeat, it may have
-    run later steps of its workflow, which the replay will reach.
+    The replay inherits the mark if its own work may have been done after the backup. If `source` ended before the
+    recovery, it may have been replayed already. If it is safe to repeat, it may have run steps that the replay reaches.
     """
     if source.restored_at is None:
         return 0

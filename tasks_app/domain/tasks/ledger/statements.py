@@ -52,8 +52,7 @@ def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[st
     arms: dict[TaskState, Query] = {}
     for state, tasks in by_state.items():
         values = {task_id: columns[name] for task_id, columns in tasks.items() if name in columns}
-        # If all these tasks change the column, `value_by_id` needs no CASE for equal values. If only some do, a CASE
-        # must let the remaining tasks keep their stored value.
+        # If only some of these tasks change the column, a CASE must let the others keep their stored value.
         if len(values) == len(tasks):
             arms[state] = dialect.value_by_id("task_id", list(values), list(values.values()))
         elif values:
@@ -65,7 +64,6 @@ def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[st
 
 
 def update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
-    """Builds the statement that writes the same columns of several attempts, if they are still RUNNING."""
     attempt_ids = sorted(rows)
     columns = [rows[attempt_id] for attempt_id in attempt_ids]
     sql, params = tx.dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, columns)

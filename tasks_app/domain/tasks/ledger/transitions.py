@@ -1,19 +1,13 @@
 """Changes the state of a task. No other module does.
 
-Callers decide on the new state and call `Ledger.move`. The ledger collects the updates, events, attempts, permits and
-counters of all tasks in the transaction, and writes them in the documented lock order:
+The ledger collects the changes of all tasks in a transaction, and writes them in the documented lock order:
 
     tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> count parts -> applications
 
 The rows of fairness keys are protected by the lock on their queue's row. Changes that only reorder the keys may be
 written by a later transaction (`fairness/deferred.py`).
 
-One statement updates all tasks, guarded by id, expected state and fencing token. If it matches fewer rows than were
-locked, the whole transaction is rolled back.
-
-A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued. Only
-the last flush writes the counters of queues and applications. There, the `LEASED` states, RESERVED and RUNNING, both
-count as running.
+A transaction can `flush` more than once, for example so that its claim sees the tasks that it has just requeued.
 """
 
 import json
@@ -68,7 +62,7 @@ class _Permit(NamedTuple):
 
 
 class _CountedEvent(NamedTuple):
-    """An event to count after the commit. The fields are the arguments of `tallies.count`."""
+    """The arguments of `tallies.count`, which is called after the commit."""
 
     event: EventType
     queue_id: str
@@ -87,7 +81,7 @@ class Ledger:
         self._applications: dict[str, tuple[int, int]] = {}
         self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
         self.keys = KeyChanges()  # of fairness keys
-        self.holds = Holds()  # the holds that snoozing tasks have asked for
+        self.holds = Holds()
         self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
         self._reset()
 
@@ -99,7 +93,7 @@ class Ledger:
         self._audit_entries: list[Sequence[Any]] = []
         self._events: list[EventRow] = []
         self._begun: dict[str | None, Sequence[Any]] = {}  # the rows of new attempts, by attempt ID
-        self._resources = resource_keys.Changes()  # to the permits and the waiting tasks of resource keys
+        self._resources = resource_keys.Changes()
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
         self._ended: list[Ended] = []  # for the metrics and the log
@@ -225,7 +219,6 @@ class Ledger:
         self._attempts[tuple(columns)][attempt_id] = columns
 
     def hint(self, hint: Hint) -> None:
-        """Adds a hint, which is published after the commit."""
         self._hints.append(hint)
 
     def notify_holder(self, task: TaskRow, kind: HintKind, reason: str) -> None:
@@ -234,7 +227,6 @@ class Ledger:
             self._hint_about(task, kind, session_id=task.session_id, attempt_id=task.attempt_id, detail=reason)
 
     def running_change(self, queue_or_application_id: str) -> int:
-        """Returns the change that this transaction has made to the running count of a queue or an application."""
         counters = self._queues if queue_or_application_id in self._queues else self._applications
         _unfinished, running = counters.get(queue_or_application_id, (0, 0))
         return running
@@ -275,7 +267,6 @@ class Ledger:
             self.keys = KeyChanges()
             self.holds = Holds()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
-        # The announcer tells the other servers that there are new events.
         if self._events:
             self.tx.after_commit(partial(announcer.announce, adds_work=self._adds_work()))
         self._reset()
@@ -283,7 +274,6 @@ class Ledger:
     # -- The steps of `flush`
 
     def _advance_sequences(self) -> None:
-        """Gives each task that has become the first of its sequence its start time, and makes it READY if it is due."""
         new_heads, writes = sequences.advance(self.tx, self.sequences)
         self._statements += writes
         for task, available_at, is_ready in new_heads:
@@ -293,7 +283,6 @@ class Ledger:
                 self.note(task, changes={"available_at": available_at})
 
     def _history_writes(self) -> list[Query]:
-        """Returns the statements that write the attempts, the events, the endings and the tags' rows."""
         writes: list[Query] = []
         if self._begun:
             columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
@@ -314,8 +303,8 @@ class Ledger:
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
         """Runs the writes, which begin with the tasks' guarded update, and then updates the keys and the counters.
 
-        This is usually one round trip. Resource keys and fairness keys can need more, because they are read under their
-        lock after the tasks have moved.
+        Resource keys and fairness keys can need further round trips, because they are read under their lock after the
+        tasks have moved.
         """
         queues, applications = (self._queues, self._applications) if is_last else ({}, {})
         if self._resources:
@@ -326,7 +315,6 @@ class Ledger:
             self.holds.write(self.tx, lock=self.changed_queues)
         # A queue that has a count part of this server is counted there, instead of in the queue's own row.
         parts = count_parts.this_process.parts_in(queues)
-        # `check_counters` takes the row counts of `counters`, and raises if a limit has kept one from matching.
         counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
         if is_last and self.keys:
             row_counts = self._run_with_fairness_keys(writes, counters, parts)
@@ -376,7 +364,6 @@ class Ledger:
                 setattr(task, name, value)
 
     def _count_event(self, task: TaskRow, columns: Mapping[str, Any], event: EventType) -> None:
-        """Notes an event for the statistics, with the run time of the attempt that it ends."""
         if event is EventType.STARTED:
             return  # `starting.move_to_running` counts a start, with the time waited.
         is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
@@ -428,7 +415,6 @@ class Ledger:
             self.sequences.tasks[task.task_id] = task
 
     def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
-        """Counts a move in the task's queue and application, and notes the room that it makes under their limits."""
         unfinished = -1 if to in FINAL_STATES else 0
         running = (to in LEASED) - (before in LEASED)
         if unfinished or running:
@@ -481,17 +467,14 @@ class Ledger:
             self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
 
     def _note_for_failure_watches(self, task: TaskRow, to: TaskState, columns: Mapping[str, Any]) -> None:
-        """Notes a task that ends without success, unless another task has replaced it."""
         if to in states.REPLAYABLE and not columns.get("superseded_by"):
             self._failed.append(task.task_id)
 
     def _erase_if_sensitive(self, task: TaskRow) -> None:
-        """Makes the erasure of a finished task's sensitive data due now."""
         if task.is_sensitive:
             self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [self.tx.now_us, task.task_id])
 
     def _note_resource_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
-        """Notes that a move takes or frees a permit of the task's resource key, or changes who waits for one."""
         if task.resource_ref is None:
             return
         permits_taken = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
@@ -502,12 +485,10 @@ class Ledger:
             self._resources.forced[task.resource_ref] += permits_taken
 
     def _note_waiting_for_resource_key(self, task: TaskRow) -> None:
-        """Notes that a READY task starts or stops waiting for its resource key, so that `flush` updates the lanes."""
         if task.resource_ref is not None:
             self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
 
     def _note_fairness_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
-        """Notes how a move changes the slots and the backlog of the task's fairness key."""
         running = (to in LEASED) - (before in LEASED)
         if task.fairness_key is None:
             self._keyless_running[task.queue_id] += running
@@ -522,16 +503,12 @@ class Ledger:
             self._note_if_claimable(task)
 
     def _note_if_claimable(self, task: TaskRow) -> None:
-        """Adds a READY task to its fairness key's backlog.
-
-        A task with a resource key is not claimable yet. `resource_keys.py` reports it once the key has room for it.
-        """
+        """Adds a READY task to its fairness key's backlog. If it has a resource key, `resource_keys.py` does that."""
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
 
 def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Returns the caller's `changes`, with the state, lease and lane columns that follow from the move."""
     before = task.state
     columns: dict[str, Any] = {"state": to.value, **(changes or {})}
     if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
@@ -550,15 +527,11 @@ def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | 
 
 
 def _ready_lane(task: TaskRow) -> Lane:
-    """Returns the lane in which a task becomes READY.
-
-    A task with a resource key begins in HELD, which claims do not read. `flush` moves it to KEYED if its key has room.
-    """
+    """A task with a resource key begins in HELD, which claims do not read. `flush` moves it to KEYED given room."""
     return Lane.OPEN if task.resource_ref is None else Lane.HELD
 
 
 def _announce(hints: list[Hint], ended: list[Ended], counted: list[_CountedEvent]) -> None:
-    """Publishes the hints and records the metrics of a committed flush."""
     publish(*hints)
     for task in ended:
         recorder.ended(task)

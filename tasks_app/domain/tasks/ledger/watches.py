@@ -1,8 +1,7 @@
 """Records the endings that workers follow up, and keeps each until one of them confirms it.
 
-The ledger writes `record_statements` in the transaction that ends a task. Workers poll with `watch`, and call `confirm`
-for what they have handled. Failures are recorded only for a handler that has a *watch*, a row that expires unless a
-worker renews it. The other kinds are always recorded (docs/internals/decisions/endings.md).
+Failures are recorded only for a handler that has a *watch*, a row that expires unless a worker renews it. The other
+kinds are always recorded (docs/internals/decisions/endings.md).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -77,7 +76,6 @@ def watch(
 
 
 def _select_range(tx: Tx, kind: EndingKind, queue_scope: Collection[str] | None, limit: int) -> str:
-    """Returns the SELECT of the first endings in a range of handlers, for `for_each`."""
     in_scope = ""
     if queue_scope is not None:  # These are the stored IDs of queues, so they need no escaping.
         in_scope = " AND queue_id IN ('" + "', '".join(sorted(queue_scope)) + "')"
@@ -93,7 +91,6 @@ def _select_range(tx: Tx, kind: EndingKind, queue_scope: Collection[str] | None,
 
 
 def _keep_watching(namespace_id: str, handlers: Collection[str], column: str) -> None:
-    """Starts the handlers' watches, and renews those that are older than `_RENEWAL_INTERVAL`."""
     now = to_datetime(database_now_us())
     watches = FailureWatch.objects.filter(namespace_id=namespace_id, handler__in=handlers)
     current = watches.filter(**{f"{column}__gte": now + WATCH_PERIOD}).values_list("handler", flat=True)
@@ -102,7 +99,6 @@ def _keep_watching(namespace_id: str, handlers: Collection[str], column: str) ->
 
 
 def _renew(namespace_id: str, handlers: Collection[str], column: str, expires_at: int, tx: Tx) -> None:
-    """Creates the handlers' missing watches, and sets when they all expire."""
     rows = [(namespace_id, handler, 0) for handler in sorted(set(handlers))]
     insert = insert_statement("orbit_failure_watch", ("namespace_id", "handler", "expires_at"), rows)
     tx.execute(*tx.dialect.insert_ignore(insert))

@@ -1,7 +1,6 @@
 """Lets a second unfinished task have a unique key, by a *loan*.
 
-The key's row in `UniqueKey` names the newest task with that key. A second row, the loan, names the *borrower*, which is
-one of these:
+The key's row in `UniqueKey` names the newest task with that key. A second row, the loan, names the *borrower*:
 
 - An older task that was UNKNOWN or stopping when a call took its key. It may still run, or run again.
 - The replay of a failed task that halts its sequence, if a task behind it has taken the key. Refusing the replay as a
@@ -53,7 +52,6 @@ def try_to_borrow(tx: Tx, seen: KeyUsers, task_id: str) -> None:
 
 
 def loan_statements(loan: str, task_id: str | None) -> list[Query]:
-    """Returns the statements that make a task the borrower of a locked key."""
     delete = "DELETE FROM orbit_unique_key WHERE key_id = %s", [loan]
     return [delete, insert_statement("orbit_unique_key", ["key_id", "task_id"], [[loan, task_id]])]
 
@@ -64,10 +62,9 @@ def key_id(queue_id: str, handler: str, unique_key: str) -> str:
 
 
 def loan_id(key_id: str) -> str:
-    """Returns the ID of the row that names the task that borrowed the key last."""
     return _stored_id([key_id, "borrowed"])
 
 
 def _stored_id(parts: list[str]) -> str:
-    """Hashes the parts into the ID of a row. The IDs are stored, so the format must never change."""
+    """The IDs are stored, so the format must never change."""
     return hashlib.sha256(json.dumps(parts).encode("ascii")).hexdigest()[:32]

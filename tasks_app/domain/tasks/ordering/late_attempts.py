@@ -1,14 +1,10 @@
-"""Follows attempts that still run after their lease has expired, so that their work never runs twice at once.
+"""Tracks late attempts, so that their work never runs twice at once.
 
-The worker keeps renewing such a *late attempt*, and sends `finish` when it has ended. These renewals are refused, but
-`note_renewals` moves the attempt's `runs_until` a lease period ahead for each. Until then, the attempt is *reported* as
-running. That has two effects (docs/internals/decisions/sequences.md):
+The worker keeps renewing a late attempt. Each renewal is refused, but the attempt is *reported* as running for another
+lease period. Meanwhile, claims postpone its retry or replay, and it keeps its place in its sequence
+(docs/internals/decisions/sequences.md).
 
-- A claim postpones the retry or replay of a Celery task, or of one with a key or sequence (`waiting_for_earlier_run`).
-- A task in a sequence keeps its place, so that the next one does not start (`with_reported_run`).
-
-Most late attempts must stop at once. A Celery task may continue if nothing would repeat or reconcile its work
-(docs/internals/decisions/inquiries.md).
+Most late attempts must stop at once. A Celery task may continue if nothing would repeat or reconcile its work.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -32,10 +28,7 @@ _TASKS_PER_READ = 1000
 
 
 def note_renewals(tx: Tx, rows: Mapping[str, TaskRow], refused: Sequence[AttemptRef]) -> set[str]:
-    """Records that attempts whose renewals were refused still run. Returns the IDs of those that may continue.
-
-    `rows` has their locked tasks, by ID.
-    """
+    """Records that attempts whose renewals were refused still run. Returns the IDs of those that may continue."""
     task_by_attempt: dict[str, TaskRow] = {}
     for ref in refused:
         row = rows.get(ref.task_id)
@@ -54,8 +47,6 @@ def note_renewals(tx: Tx, rows: Mapping[str, TaskRow], refused: Sequence[Attempt
     lease_end = tx.now_us + settings.ORBIT.lease_ms * US_PER_MS
     Attempt.objects.filter(pk__in=[attempt.pk for attempt in running]).update(runs_until=lease_end)
 
-    # An attempt may continue only if nothing else would do its work: no inquiry, no retry (the task would be WAITING)
-    # and no replay.
     not_reconciled = [task_by_attempt[attempt.pk] for attempt in running if not _can_be_reconciled(attempt)]
     celery_tasks = _plain_celery_tasks(not_reconciled)
     not_repeated = {row.task_id for row in celery_tasks if row.state not in WAITING and row.replayed_as is None}
@@ -67,10 +58,6 @@ def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
 
 
 def _follows_late_attempts(task: TaskRow) -> bool:
-    """Whether to record that a late attempt still runs.
-
-    A task that is safe to repeat needs no such record, unless it is UNKNOWN or keeps its place.
-    """
     return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.keeps_place
 
 
@@ -98,10 +85,7 @@ def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
 
 
 def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
-    """Returns the tasks, each keyed by the ID of the task that last ran its work.
-
-    For a replay that has not started, the key is the original's ID. For any other task, it is the task's own ID.
-    """
+    """Keys each task by the one that last ran its work: the original for a replay that has not started, or itself."""
     by_last_run = {}
     for task in tasks:
         if task.replayed_from and not task.attempts:
@@ -150,7 +134,6 @@ def may_still_act(task_ids: Collection[str]) -> set[str]:
 
 
 def is_still_reported(attempt: Attempt, now_us: int) -> bool:
-    """Whether the attempt has had a refused renewal within the last lease period, and has not finished since."""
     return attempt.runs_until is not None and attempt.runs_until > to_datetime(now_us) and not _has_ended(attempt)
 
 
@@ -159,7 +142,6 @@ def _last_if_lost(task_ids: Collection[str]) -> list[Attempt]:
 
 
 def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[Attempt]:
-    """Returns each task's last attempt, if that attempt is in one of the states."""
     last = Attempt.objects.filter(number=F("task__attempts"), state__in=states).defer(*_LARGE_COLUMNS)
     id_list = list(task_ids)
     batches = (id_list[start : start + _TASKS_PER_READ] for start in range(0, len(id_list), _TASKS_PER_READ))
@@ -167,13 +149,11 @@ def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[
 
 
 def _has_ended(attempt: Attempt) -> bool:
-    """Whether the worker has sent the attempt's outcome, or an end without one (see `ended_statement`)."""
     has_report = attempt.report_digest is not None or attempt.late_report_at is not None
     return has_report or bool(attempt.has_ended)
 
 
 def _can_be_reconciled(attempt: Attempt) -> bool:
-    """Whether a worker can find out what the attempt did, because it is atomic or has a `reconcile` function."""
     return attempt.is_atomic or attempt.reconcile_after_ms is not None
 
 

@@ -1,14 +1,8 @@
 """Moves sequences forward when their tasks end (docs/internals/decisions/sequences.md).
 
-The tasks with one sequence key run one at a time, in order. Each has a *place*, a row of `orbit_sequence_place`, and
-the first is the *head*. Every task behind the head is SCHEDULED for `NEVER_AT`. A head that fails keeps its place and
-so *halts* the sequence, unless it was submitted to let the sequence continue.
-
-The ledger calls `advance` when it writes ended tasks. If the next head cannot be woken yet, the sequence gets a
-`recheck_at`, and `sweeps/sequence_rechecks.py` tries again then.
+If the next head cannot be woken yet, the sequence gets a `recheck_at` for `sweeps/sequence_rechecks.py`.
 
 Places change only while the sequence's row is locked, so a task that is accepted while the head ends is not missed.
-`submission/sequence_places.py` adds them.
 """
 
 import hashlib
@@ -126,10 +120,7 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[NewHead], list[Query]]:
 
 
 def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None, *, is_still_running: bool) -> None:
-    """Makes `place` the head in the unwritten row. `head` is its task, or None if that could not be locked.
-
-    `is_still_running` means that the task has ended, but a worker still runs its code.
-    """
+    """Makes `place` the head in the unwritten row. `head` is its task, or None if that could not be locked."""
     sequence.head_id = place.task_id
     sequence.head_position = place.position
     if is_still_running:
@@ -149,12 +140,10 @@ def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None,
 def _still_running_heads(tx: Tx, sequences: Collection[SequenceRow], changes: Changes) -> set[str]:
     """Returns the heads that keep their places although they have ended, because a worker still runs their code."""
     leaving = changes.leaving & changes.tasks.keys() & {sequence.head_id for sequence in sequences}
-    # These are the tasks whose lost attempt is still being renewed by its worker.
     return late_attempts.with_reported_run(tx, [changes.tasks[task_id] for task_id in leaving])
 
 
 def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool:
-    """Whether the sequence has a new head, this transaction has changed its head, or it is being rechecked."""
     is_new_head = first.task_id != sequence.head_id
     return is_new_head or first.task_id in changes.tasks or sequence.sequence_id in changes.rechecked
 
@@ -175,13 +164,8 @@ def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collec
 
 
 def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
-    """Decides when each head is due, given the end of its own delay, and whether it can become READY at once.
-
-    The unusual cases are left to the sweeps, which have the rules for them: a unique key whose canceled task still
-    runs, a deadline that has passed, and a task that may have run before a restore.
-    """
-    # A head must wait while a canceled task with the same unique key is still running. A task that is accepted in that
-    # situation is given a delay, so only the heads with a `due_at` are checked.
+    """Decides when each head is due, and whether it can become READY at once. Unusual cases are left to the sweeps."""
+    # A task that is accepted while another with its unique key is stopping gets a delay, so only those are checked.
     must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     new_heads = []
     for task, due_at in heads:
@@ -199,7 +183,6 @@ def sequence_id(namespace_id: str, key: str) -> str:
 
 
 def is_behind(task: Task | TaskRow) -> bool:
-    """Whether the task waits for an earlier task of its sequence."""
     available_at = task.available_at if isinstance(task.available_at, int) else from_datetime(task.available_at)
     return available_at == NEVER_AT and not task.attempts and task.state not in FINAL_STATES
 
@@ -219,17 +202,14 @@ def with_followers(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
 
 
 def delay_turns(tasks: Collection[TaskRow], until: int) -> None:
-    """Keeps the locked tasks that wait in a sequence from starting before `until`, even if they become the head.
-
-    A bulk cancel uses this for the tasks that it has yet to cancel.
-    """
+    """Keeps the locked tasks that wait in a sequence from starting before `until`, even if they become the head."""
     places = with_ids(SequencePlace, [task.task_id for task in tasks if is_behind(task)])
     due_at = to_datetime(until)
     places.filter(Q(due_at=None) | Q(due_at__lt=due_at)).update(due_at=due_at)
 
 
 def halts(task: Task) -> bool:
-    """Whether this is a failed task that halts its sequence, by keeping its place until it is replayed or dismissed."""
+    """Whether this is a failed task that keeps its place until it is replayed or dismissed."""
     is_dead = task.state == TaskState.FAILED and task.dismissed_at is None
     return task.sequence_key is not None and is_dead and not task.sequence_continues
 
@@ -245,7 +225,6 @@ def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) 
 
 
 def update_statement(tx: Tx, sequences: Collection[SequenceRow]) -> Query:
-    """Returns the statement that writes these rows of `orbit_sequence`."""
     values = [{name: getattr(sequence, name) for name in _COLUMNS[1:]} for sequence in sequences]
     sequence_ids = [sequence.sequence_id for sequence in sequences]
     return tx.dialect.update_by_id("orbit_sequence", "sequence_id", sequence_ids, values)

@@ -16,7 +16,6 @@ RECHECK_US: Final = US_PER_SECOND // 2
 
 
 def with_key_of_stopping_task(tx: Tx, task_ids: Collection[str]) -> set[str]:
-    """Returns those of the tasks whose unique key is that of a running task that was asked to stop."""
     if not task_ids:
         return set()
     select = (

@@ -16,5 +16,4 @@ def queries(tx: Tx, namespace_id: str, operation: Operation, keys: Iterable[str]
 
 
 def acquire(tx: Tx, namespace_id: str, operation: Operation, key: str) -> None:
-    """Takes the lock of one key, in a round trip of its own."""
     tx.script(queries(tx, namespace_id, operation, [key]))

@@ -1,17 +1,4 @@
-"""Opens, delays and closes the inquiry of a locked task.
-
-An *inquiry* asks a worker what became of an UNKNOWN task. The worker calls the handler's reconcile function, or looks
-for the record that an atomic task commits with its work. `unknown/inquiries/` asks the workers and applies their
-answers.
-
-An inquiry is opened in three situations:
-
-- A task becomes UNKNOWN, and its worker has *declared* that the handler has a reconcile function. The same holds for an
-  *open step*: one that must not run twice, and has begun without a known outcome (`open_if_declared`).
-- An atomic task is about to end without success, although an attempt may have committed (`kind_before_ending`).
-- The database was restored from a backup, and the task may have run after the backup (`is_needed_before_start`). The
-  *recovery* marks such a task with `restored_at`.
-"""
+"""Opens, delays and closes the inquiry of a locked task. `unknown/inquiries/` asks the workers."""
 
 from collections.abc import Collection
 from functools import cached_property
@@ -77,7 +64,6 @@ class Declarations:
         return UNDECLARED if attempt is None or row.steps == Steps.OPEN else attempt.declaration
 
     def has_stopped(self, row: TaskRow) -> bool:
-        """Whether the worker has reported that its shutdown ended the attempt's code."""
         attempt = self._by_attempt.get(row.attempt_id)
         return attempt is not None and attempt.has_stopped
 
@@ -99,9 +85,8 @@ class Declarations:
 def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
     """Whether a worker must check the task's outcome before it starts, because it may have run before a restore.
 
-    The recovery has let this task run again because its retry mode is SAFE. Its handler may still have a reconcile
-    function, but the server learns that only from the worker that starts it. An inquiry that was opened after the
-    recovery has already made the check.
+    The recovery lets a SAFE task run again, because the server learns of a reconcile function only from the worker
+    that starts it. An inquiry that was opened after the recovery has already made the check.
     """
     was_taken_for_safe = row.may_have_run and row.retry_mode == RetryMode.SAFE
     if not was_taken_for_safe or not starter.reconciles(row.handler_ref):
@@ -126,9 +111,8 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
     # Any other doubt comes from a restore. It does not concern a task with steps, because that is never atomic.
     if row.restored_at is None or row.steps >= Steps.RECORDED:
         return None
-    # A restore may have erased an atomic attempt that committed, so it matters whether the handler is atomic. If the
-    # last known attempt was atomic, it is. If that attempt was not, but ran before the restore, the handler may have
-    # become atomic since. The kind RESTORED then leaves the question to a worker.
+    # A restore may have erased an atomic attempt that committed. If the last known attempt was not atomic but ran
+    # before the restore, the handler may have become atomic since. The kind RESTORED leaves that question to a worker.
     last = Attempt.objects.filter(task_id=row.task_id, number=row.attempts).first()
     if last is not None and last.is_atomic:
         return InquiryKind.ATOMIC
@@ -163,9 +147,8 @@ def ask_again(tx: Tx, row: TaskRow) -> None:
 def restart_wait(tx: Tx, row: TaskRow | None, ref: AttemptRef, *, is_running: bool = False) -> None:
     """Restarts the wait of an UNKNOWN task's inquiry, because a message has arrived from one of its ended attempts.
 
-    That attempt may have sent a request to another system just now, and the request may still be on its way. So an
-    answer of "not done" is not trusted until some time after `heard_at`, which is set to now. With `is_running`, the
-    attempt also counts as running for another lease.
+    That attempt's last request to another system may still be on its way, so "not done" is not trusted until some time
+    after `heard_at`. With `is_running`, the attempt also counts as running for another lease.
     """
     if row is not None and row.state is TaskState.UNKNOWN and row.namespace_id == ref.namespace_id:
         running = {"runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS} if is_running else {}

@@ -21,7 +21,6 @@ def origin_of(task_id: str, stored: str | None) -> str:
 
 
 def new_origin(namespace_id: str, operation: str, key: str, now_us: int) -> str:
-    """Returns the origin of a task that is accepted now with this idempotency key, and inherits no origin."""
     return f"{_digest(namespace_id, operation, key)}:{now_us // US_PER_SECOND}"
 
 

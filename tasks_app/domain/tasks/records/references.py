@@ -1,8 +1,6 @@
-"""Finds a task by its reference: a second ID that a client can compute before it submits the task.
+"""Finds a task by its reference.
 
-The reference is derived from the idempotency key. The Django backend uses it as `result.id` of a task that goes through
-the outbox. Only submitted tasks have one: a replay and a task of a plan do not. The reference of a submit that
-joined a task with the same unique key leads to that task.
+Replays and the tasks of plans have none. The reference of a submit that joined a unique task leads to that task.
 """
 
 import hashlib
@@ -16,10 +14,7 @@ def reference_of(key: str) -> str:
 
 
 def newest_task_query(namespace_id: str, reference: str | None) -> Query:
-    """Selects the id of the newest task with this reference.
-
-    A key can be used again once its record is pruned, so two tasks may share a reference.
-    """
+    """Selects the newest task with this reference. A key can be used again once its record is pruned."""
     return (
         "SELECT MAX(named.task_id) FROM ("
         "SELECT r.task_id FROM orbit_task r WHERE r.reference = %s AND r.namespace_id = %s UNION ALL"

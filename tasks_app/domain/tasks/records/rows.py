@@ -1,4 +1,4 @@
-"""Locks tasks and reads their rows as plain values, for the operations that then change them through a `Ledger`.
+"""Locks tasks and reads their rows as plain values.
 
 A running task has three time limits. `lease_until` is when its lease expires unless the worker renews it. `stop_by` is
 when its deadline or timeout requires it to have ended. `granted_until` is how long the worker may go on.
@@ -60,14 +60,14 @@ class TaskRow:
     yieldable: bool
     replayed_as: str | None
     created_at: int
-    steps: int  # a value of `Steps`, which summarizes the task's steps
+    steps: int  # a value of `Steps`
     parent_task_id: str | None
     fairness_key: str | None
     replayed_from: str | None
-    origin: str | None  # identifies the task's work even if a restore gives it another id
+    origin: str | None
     is_sensitive: bool | None
     retry_on_request: bool | None  # The retry mode ON_REQUEST is stored as NEVER with this flag.
-    tags: str | None = None  # all tags, encoded as one text
+    tags: str | None = None  # encoded as one text
     sequence_key: str | None = None
     sequence_continues: bool | None = None  # whether its sequence continues if it fails
     first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
@@ -107,16 +107,12 @@ class TaskRow:
 
     @property
     def stop_by(self) -> int:
-        """When the running attempt must have ended: after its deadline or timeout, and the grace period."""
         limits = [limit for limit in (self.deadline_at, self.attempt_timeout_at) if limit is not None]
         return min(limits) + settings.ORBIT.finish_grace_ms * US_PER_MS if limits else NEVER_AT
 
     @property
     def granted_until(self) -> int:
-        """Until when the worker may go on with the attempt.
-
-        If the task `keeps_place`, `lease_until` can be later than `stop_by`, while its worker is still stopping it.
-        """
+        """If the task `keeps_place`, this can precede `lease_until`, while its worker is still stopping it."""
         lease_until = self.lease_until or 0
         lease_may_pass_limits = self.state is TaskState.RUNNING and self.keeps_place
         return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
@@ -139,7 +135,6 @@ class TaskRow:
         return self.attempt_id == ref.attempt_id and self.fencing_token == ref.fencing_token
 
     def as_running(self) -> Running:
-        """Returns what `rules/endings.py` needs to know about the task's running attempt."""
         mode = mode_of(self.retry_mode, self.retry_on_request)
         return Running(
             retry=RetryPolicy(mode, self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier),
@@ -157,7 +152,6 @@ TASK_COLUMNS = ", ".join(field.name for field in fields(TaskRow))
 
 
 def from_columns(values: Sequence[object]) -> TaskRow:
-    """Builds a row from the values of `TASK_COLUMNS`."""
     row = TaskRow(*values)  # type: ignore[arg-type]
     row.state = TaskState(row.state)
     row.yieldable = bool(row.yieldable)
@@ -206,12 +200,10 @@ class LockedTasks:
         return row if is_running else None
 
     def refusal(self, ref: AttemptRef) -> Result:
-        """Returns the result for an attempt that does not own its task: LOST, or LOCKED if the task was skipped."""
         return Result(ref.attempt_id, Answer.LOCKED if ref.task_id in self.busy else Answer.LOST)
 
 
 def _existing(tx: Tx, task_ids: Sequence[str]) -> set[str]:
-    """Returns those of the tasks that exist. It takes no locks, and so waits for none."""
     if not task_ids:
         return set()
     index = tx.dialect.force_primary_key()
@@ -260,5 +252,4 @@ def require_revision(row: TaskRow, revision: int) -> None:
 
 
 def wrong_state(row: TaskRow, reason: str, message: str) -> FailedPrecondition:
-    """Returns the error for a request that the task's state does not allow."""
     return FailedPrecondition.about("state", reason, message, state=row.state.value)

@@ -23,8 +23,7 @@ def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
         if not missing:
             break
         near = _near(missing, gap_ms)
-        # A joined call got an existing task with the same unique key, so its record names a task that it did not
-        # create. Such records are left out. They have the same ID as their `JoinedCall`.
+        # A joined call's record names a task that it did not create. It has the same ID as its `JoinedCall`.
         joined = JoinedCall.objects.filter(near).values("pk")
         records = IdempotencyRecord.objects.filter(near, task_id__in=sorted(missing)).exclude(pk__in=joined)
         for task_id, operation, key in records.values_list("task_id", "operation", "idempotency_key"):
@@ -37,7 +36,6 @@ def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
 
 
 def _near(task_ids: Iterable[str], gap_ms: int) -> Q:
-    """Selects the records that were created within `gap_ms` of any of the tasks."""
     ranges: list[list[int]] = []  # [first, last] in milliseconds; overlapping ranges are merged
     for at_ms in sorted(map(timestamp_ms, task_ids)):
         if ranges and at_ms - gap_ms <= ranges[-1][1]:
@@ -53,6 +51,5 @@ def timestamp_ms(row_id: str) -> int:
 
 
 def id_prefix(at_ms: int) -> str:
-    """Returns the digits with which the IDs that were created at this time begin."""
     representable = min(max(at_ms, 0), 16**_TIMESTAMP_DIGITS - 1)
     return f"{representable:0{_TIMESTAMP_DIGITS}x}"

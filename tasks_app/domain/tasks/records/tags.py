@@ -1,7 +1,6 @@
 """Finds the tasks with a tag, and records their endings in its index (docs/internals/decisions/tags.md).
 
-The index is the table `orbit_task_tag`, with one row for each tag of a task. A row's `final_state` is `NOT_ENDED` until
-the task ends. `TagIndex`, which the SDK shares, builds the SQL that reads it.
+`orbit_task_tag` has one row for each tag of a task. Its `final_state` is `NOT_ENDED` until the task ends.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -30,19 +29,13 @@ def seeks(namespace_id: str, tag: str, states: Collection[str], handler_refs: Co
 
 
 def task_ids(ranges: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int) -> list[str]:
-    """Returns the first task IDs in the result of `seeks` whose rows `g` meet the conditions.
-
-    `direction` is ASC or DESC.
-    """
+    """Returns the first task IDs in the result of `seeks` whose rows `g` meet the conditions."""
     with reading() as tx:
         return [task_id for (task_id,) in tx.rows(*ids_query(ranges, conditions, direction, limit))]
 
 
 def with_tag(namespace_id: str, tag: str | None, final_states: Collection[str]) -> Q:
-    """Returns the condition for a queryset of tasks that have the tag, and are unfinished or in these states.
-
-    If `tag` is None, the condition matches every task.
-    """
+    """Selects the tasks that have the tag, and are unfinished or in these states. Without a tag, it selects all."""
     if tag is None:
         return Q()
     rows = TaskTag.objects.filter(namespace_id=namespace_id, tag=tag, final_state__in=[NOT_ENDED, *final_states])

@@ -1,8 +1,4 @@
-"""Reads the index of `wake_at`, which lists each application's tasks by when their next transition is due.
-
-While a long transaction keeps an old snapshot open, the database cannot remove the index entries of earlier changes. A
-*bookmark* is the time from which reads then start, so that they do not pass all these dead rows.
-"""
+"""Reads the index of `wake_at`, which lists each application's tasks by when their next transition is due."""
 
 from tasks_app.databases.bookmarks import start_time
 from tasks_app.databases.transactions import Tx
@@ -18,7 +14,7 @@ def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
 
 def next_due_sql(tx: Tx, within_us: int) -> str:
     """Returns a query for the first `wake_at`. It may give NULL if that is more than `within_us` away."""
-    bookmark_condition = after_bookmark()  # empty without a bookmark
+    bookmark_condition = after_bookmark()
     # While there is a bookmark, the range needs an end too: the leases and deadlines of ended tasks have left dead rows
     # with future times.
     until = f"(SELECT {tx.now_sql} + {within_us})" if bookmark_condition else str(_END_OF_TIME_US)
@@ -28,13 +24,11 @@ def next_due_sql(tx: Tx, within_us: int) -> str:
 
 def after_bookmark() -> str:
     """Returns a further condition that skips the dead rows of an old snapshot, if there is one."""
-    # `start_time` keeps the bookmark, and uses `_first_due` to advance it. None means that the whole index is read.
     start_us = start_time("task_to_wake", _first_due)
     return "" if start_us is None else f" AND wake_at >= {start_us}"
 
 
 def _first_due(tx: Tx, start_us: int) -> int | None:
-    """Returns the earliest `wake_at` of any application between `start_us` and now, if there is one."""
     rows = tx.rows(_earliest_sql(tx, "wake_at BETWEEN %s AND %s"), [start_us, tx.now_us])
     return min((at for _, at in rows if at is not None), default=None)
 

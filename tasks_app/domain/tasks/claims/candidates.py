@@ -1,14 +1,4 @@
-"""Finds the tasks that a claim could take, its *candidates*. Nothing here locks or changes a row.
-
-The claim index has a range for each queue, lane and handler. A `Seek` names one of these ranges, and a claim needs the
-first tasks of each. `ready_index.py` builds the queries. Queues with fairness keys have another order, and are read by
-`key_candidates.py`.
-
-To save a round trip, a claim's first query is sent together with the query for its limits. `plan_first_read` chooses
-that query, and `read_with_capacity` turns the results into candidates. If the claim needs more, it calls `read`.
-
-A claim reads more tasks than it can take. These *spares* replace the tasks that concurrent claims lock first.
-"""
+"""Finds a claim's candidates. Nothing here locks or changes a row."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -31,18 +21,15 @@ from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_ur
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.states import Lane
 
-_READ_AHEAD_TASKS = 32  # how many candidates `read_ahead` returns at most
-_CLAIMABLE_LANES = (Lane.OPEN, Lane.KEYED)  # tasks without a resource key, and tasks whose key has a free permit
+_READ_AHEAD_TASKS = 32
+_CLAIMABLE_LANES = (Lane.OPEN, Lane.KEYED)
 
 
 class FirstRead(NamedTuple):
     """A claim's first query of the index. It needs no limits, so it shares the round trip that reads them.
 
-    There are three cases:
-
-    - The claim has a few seeks. The query selects their first tasks (`selects_tasks`).
-    - It has many, of which most are probably empty. The query selects the seeks that have tasks.
-    - There is no query, because there is nothing to read, or because bookmarks already show many seeks with tasks.
+    With a few seeks, it selects their first tasks. With many, most are probably empty, so it selects those that have
+    tasks. There is no query if there is nothing to read, or if bookmarks already show many seeks with tasks.
     """
 
     spares: int
@@ -57,7 +44,6 @@ class FirstRead(NamedTuple):
 
 
 def plan_first_read(tx: Tx, request: ClaimRequest) -> FirstRead:
-    """Builds a claim's first query, without sending it."""
     spares = lookahead.spares_for(request)
     seeks = ready_index.known_seeks(tx, request)
     if seeks is None:
@@ -74,8 +60,7 @@ def read_with_capacity(
 ) -> tuple[Capacity, list[Seek], list[Candidate]]:
     """Returns how many tasks a claim may take, the seeks that may have work for it, and its first candidates.
 
-    `grants` has the limits that the transaction has already read. The `ledger` has its unwritten changes, such as
-    finishes, whose permits the claim may use.
+    `grants` has the limits that the transaction has already read. The claim may use permits that `ledger` has freed.
     """
     first = first or plan_first_read(ledger.tx, request)
     limits, rows = _limits_and_first_rows(ledger.tx, request, grants, first)
@@ -93,7 +78,6 @@ def read_with_capacity(
 def _limits_and_first_rows(
     tx: Tx, request: ClaimRequest, grants: Grants, first: FirstRead
 ) -> tuple[Mapping[str, QueueLimits], list[tuple[Any, ...]]]:
-    """Returns the queues' limits and the rows of the first read. Reads in one round trip whichever is missing."""
     unsent = first.queries if first.results is None else []
     has_all_limits = grants.queues.keys() >= set(request.queue_ids)
     if has_all_limits:
@@ -113,8 +97,7 @@ def _candidates_from_rows(
 ) -> list[Candidate]:
     """Returns the candidates of the first read, in claim order.
 
-    Queues with fairness keys are read again, because their order depends on the keys. Their rows here only show that
-    there is work.
+    Queues with fairness keys are read again, because their order depends on the keys.
     """
     without_keys = []
     queues_with_keys = set()
@@ -152,16 +135,12 @@ def _read_queues_with_fairness_keys(
     for queue_id in sorted(capacity.fairness.queues):
         own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
         if own_seeks:
-            # This only creates a generator. `run_together` runs them all, so that they share round trips.
             reads.append(key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried))
     return list(chain.from_iterable(shared_reads.run_together(ledger.tx, reads)))
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
-    """Like `read`, but may return more tasks than the claim has room for. Leaves `capacity` unchanged.
-
-    A claim uses it when it meets tasks that must not run on its worker, to find and postpone many of them at once.
-    """
+    """Like `read`, but may return more tasks than the claim has room for. Leaves `capacity` unchanged."""
     wider = deepcopy(capacity)
     wider.remaining = _READ_AHEAD_TASKS
     if capacity.urgent_left > 0:
@@ -174,8 +153,6 @@ def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list
 
     Beyond that number, an unread task may belong earlier. For example, seeks A and B each read two tasks, and the
     merged order is A1, A2, B1, B2. The unread A3 may belong before B1, so only A1 and A2 are kept.
-
-    Urgent tasks, which have a priority above 0 in a STRICT namespace, have their own limit and are counted apart.
     """
     first_candidates: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
@@ -189,17 +166,14 @@ def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list
 
 
 def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
-    """Returns what `request` could claim now, in claim order, and how many more tasks each queue allows.
-
-    `yields.py` uses it to see whether a more urgent task is waiting than those that a worker has reserved.
-    """
+    """Returns what `request` could claim now, in claim order, and how many more tasks each queue allows."""
     first = plan_first_read(tx, request)._replace(spares=0)
     capacity, _, candidates = read_with_capacity(Ledger(tx), request, Grants(), first)
     return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue
 
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
-    """Whether any of the queues may have a ready task. A speculative claim asks this before it begins a transaction.
+    """Whether any of the queues may have a ready task.
 
     Limits and pauses are ignored. If one of them holds a task back, the claim must still run, to give that reason.
     """
@@ -217,10 +191,7 @@ def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
 
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
-    """Returns the queues that are neither paused nor full and may have a task that some worker could claim.
-
-    The dispatcher uses it to check, with one query, the queues that idle workers had no time to poll.
-    """
+    """Returns the queues that are neither paused nor full and may have a task that some worker could claim."""
     bookmarks = index_bookmarks.current()
     ids_to_check = sorted(queue_ids)
     if bookmarks is not None:

@@ -1,9 +1,5 @@
 """Works out how many tasks a claim may take, from the limits of its queues and their application.
 
-The limits of a queue or an application are its `Gate`: a `max_running` and a start rate (`budget`). `from_gates` turns
-the gates into a `Capacity`, from which the claim then subtracts each task that it takes. The other classes are parts of
-`Capacity`. They collect what the claim's steps (`selection.py`, `key_candidates.py`) learn along the way.
-
 The limits are read without locks. If they are out of date, the guarded counter updates at the end of the transaction
 or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
 """
@@ -28,21 +24,19 @@ _SPARE_PERMITS = 32
 
 @dataclass(slots=True)
 class Limits:
-    """The limits that apply to a claim. `key_candidates.py` adds those of the fairness keys that it reads.
+    """The limits that apply to a claim.
 
-    Starts are *scarce* if a start rate applies, or if few permits are left under a `max_running`. A task that is only
-    prefetched may then keep another worker from running one, so its offer is marked `is_limited`.
+    If starts are scarce, a prefetched task may keep another worker from running one, so its offer is `is_limited`.
     """
 
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
-    is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
-    scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
+    is_scarce: bool = False
+    scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key)
     has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
 
     @property
     def has_fairness_limits(self) -> bool:
-        """Whether a fairness key with waiting tasks is paused, or is at or near one of its limits."""
         return self.has_blocked_keys or bool(self.scarce_keys)
 
     @property
@@ -50,7 +44,6 @@ class Limits:
         return self.has_max_running or self.has_start_rate or self.has_fairness_limits
 
     def is_limited(self, task: TaskRow) -> bool:
-        """Whether starts are scarce for the task, because of the claim's limits or those of its fairness key."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
 
 
@@ -58,16 +51,16 @@ class Limits:
 class Contention:
     """What a claim knows about concurrent claims, which read the same first tasks and may lock them first."""
 
-    spares: int = 0  # how many more candidates it reads than it can take
-    passed: set[str] = field(default_factory=set)  # the tasks that others had locked; reads may still show them
+    spares: int = 0
+    passed: set[str] = field(default_factory=set)  # Reads may still show these tasks.
 
 
 @dataclass(slots=True)
 class Fairness:
     """Which queues have fairness keys, and whether the worker may prefetch another task of a key.
 
-    A key is *slow* if its latest task on this worker ran long. In the worker's reserve, its tasks would delay those of
-    other keys. So once a slow key occupies a slot, it gets a further task only if another slot is free.
+    In the worker's reserve, a slow key's tasks would delay those of other keys. So once such a key occupies a slot, it
+    gets a further task only if another slot is free.
     """
 
     queues: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
@@ -78,7 +71,6 @@ class Fairness:
     before_slow_key: int = 0  # with `needs_free_slot`, how many tasks precede that one and may be taken
 
     def lacks_free_slot(self, task: TaskRow) -> bool:
-        """Whether the task's slow key already has a slot, and the task would have to wait in the reserve."""
         key = (task.queue_id, task.fairness_key)
         return self.free_slots < 1 and key in self.slow_keys and key in self.busy_keys
 
@@ -93,7 +85,7 @@ class Capacity:
     """How many more tasks a claim may take. A queue is "open" while it has capacity."""
 
     remaining: int = 0
-    urgent_left: int = 0  # how many of the tasks may have a priority above 0
+    urgent_left: int = 0
     by_queue: dict[str, int] = field(default_factory=dict)  # how many more each queue allows
     weights: dict[str, int] = field(default_factory=dict)  # by queue, for dividing the claim among the queues
     has_tiers: bool = False  # the namespace is STRICT, so each priority is a tier of its own
@@ -111,12 +103,10 @@ class Capacity:
         return self.by_queue.get(queue_id, 0) > 0
 
     def retry_by(self, start_at: int | None) -> None:
-        """Records when a start rate allows the next start. The earliest time is kept."""
         if start_at is not None and (self.retry_at is None or start_at < self.retry_at):
             self.retry_at = start_at
 
     def subtract(self, task: TaskRow) -> None:
-        """Accounts for a task that the claim has taken."""
         self.remaining -= 1
         self.by_queue[task.queue_id] -= 1
         self.fairness.take_slot(task)
@@ -144,11 +134,9 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
         fairness=Fairness(free_slots=request.free_slots, slow_keys=request.slow_keys),
     )
     application_id = request.claimant.application_id
-    # `starts` says how many more tasks each start rate allows, by the ID of its queue or application.
     starts = start_budgets.read(tx, application_id, queues.keys()) if capacity.limits.has_start_rate else {}
 
-    # If several reasons apply, the first of these is reported: a pause, a concurrency limit, a start rate. For example,
-    # if the application is full and all queues are paused, the loop below reports the pause.
+    # If several reasons apply, the first of these is reported: a pause, a concurrency limit, a start rate.
     unpaused = [row for row in rows if not row.paused]
     limit = request.limit
     if application.free_permits is not None:
@@ -168,7 +156,6 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
 
 
 def _after_changes(ledger: Ledger, limits: QueueLimits) -> QueueLimits:
-    """Returns the limits with the running counts that this transaction is about to write."""
     return limits._replace(
         queue=limits.queue.after(ledger.running_change(limits.queue_id)),
         application=limits.application.after(ledger.running_change(limits.application_id)),
@@ -201,6 +188,5 @@ def _add_queue(
 
 
 def is_scarce(gate: Gate | KeyGate, wanted: int) -> bool:
-    """Whether a start rate applies, or a claim of `wanted` tasks could leave few permits."""
     is_nearly_full = gate.max_running is not None and gate.max_running - gate.running < wanted + _SPARE_PERMITS
     return is_nearly_full or gate.budget is not None

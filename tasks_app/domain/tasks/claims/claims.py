@@ -1,15 +1,9 @@
 """Claims tasks: gives the next ones in a queue to a connected worker.
 
-A claim reads candidates without locking them, and lets a policy put them in order. One statement then locks the first
-ones that no other claim has locked (`lookahead.py`), and they are assigned to the worker. These steps are one *round*.
-Another follows if a task turns out to be expired or blocked, or if others have locked more tasks than were read.
+In one *round*, a claim reads candidates, lets a policy order them, and locks and assigns the first free ones. Another
+follows if a task turns out to be expired or blocked, or if others have locked more tasks than were read.
 
-The worker receives each claimed task as an `Offer`. The task is RESERVED until the worker asks to start it, or already
-RUNNING if it is safe to retry and the worker will run it without asking.
-
-A claim can share a transaction with other work (`claim_alongside`). It then reuses what that transaction has read:
-`Grants` has the limits and credentials, and `FirstRead` the first query of the index. A *seek* here is a queue, lane
-and handler whose first tasks are read.
+An offered task is RESERVED, or already RUNNING if it is safe to retry and the worker will run it without asking.
 """
 
 import time
@@ -42,7 +36,7 @@ __all__ = [
     "confirm_offers",
 ]
 
-_ROUNDS_MAX = 64  # how often one transaction may choose among candidates
+_ROUNDS_MAX = 64  # per transaction
 # A reservation's time runs from the start of its claim, so a slow claim leaves the worker less time to start the task.
 # A claim therefore begins no further round once it has used this share of that time.
 _RESERVATION_SHARE_MAX = 0.1
@@ -67,26 +61,19 @@ def claim_alongside(
 def _claim_in(
     ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None, *, wait_for_resource_keys: bool
 ) -> ClaimOutcome:
-    """Collects the state changes of a claim in the `ledger`.
-
-    A resource key limits how many tasks use one resource at once. If another transaction has locked a task's key, the
-    claim waits for it, or skips the task if `wait_for_resource_keys` is False.
-    """
     ends_at = time.monotonic() + _RESERVATION_SHARE_MAX * settings.ORBIT.reservation_ms / 1000
     capacity, seeks, candidates = claim_candidates.read_with_capacity(ledger, request, grants, first)
     if capacity.remaining < 1:  # The queues are paused, or at a concurrency or rate limit.
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
-    selection.limit_to_share(candidates)  # This may lower `capacity`, to leave tasks for other workers.
+    selection.limit_to_share(candidates)
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
         # Once the time is up, a claim stops if it has an offer. Without one, it gets two rounds, however slow.
         may_stop_early = bool(selection.offers) or round_number > 1
         if may_stop_early and time.monotonic() >= ends_at:
             capacity.may_have_more = True
             break
-        # Tasks that may have killed a worker are kept apart. If the next ones cannot join this worker, the round is
-        # spent on hiding them from claims.
         if selection.postpone_for_crash_isolation():
             continue
         if round_number > 0:
@@ -94,13 +81,11 @@ def _claim_in(
         round_result = selection.take(candidates)
         if selection.is_complete_after(round_result):
             break
-    # The more tasks other claims had locked, the more extra candidates the next claim of these queues reads.
     lookahead.remember(request, len(capacity.contention.passed))
     return selection.outcome()
 
 
 def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:
-    """Runs the claim's transaction, and repeats it if a concurrent claim has used up a limit first."""
     # A speculative claim expects no work, so a plain read checks for some before a transaction begins.
     if request.is_empty or (request.is_speculative and not claim_candidates.has_ready_tasks(request.queue_ids)):
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)

@@ -40,10 +40,8 @@ class CrashIsolation:
         return False
 
     def postpone(self, task: TaskRow) -> None:
-        """Hides a locked task from claims for a while."""
         now_us = self._ledger.tx.now_us
-        # The delay is up to a quarter of the time that the task has waited. If the conflicting task runs for long,
-        # claims thus meet and postpone this one less and less often.
+        # The delay grows with the time waited, so that claims meet the task less often if the conflict lasts long.
         delay_us = min(max((now_us - task.available_at) // 4, _DELAY_US_MIN), _DELAY_US_MAX)
         self._ledger.postpone(task, until=now_us + random.randint(1, delay_us))  # noqa: S311 - jitter
         self.postponed_any = True
@@ -65,12 +63,10 @@ class CrashIsolation:
         return list(takewhile(lambda candidate: candidate.task_id in self._refused, candidates))
 
     def note_assigned(self, task: TaskRow) -> None:
-        """Records that this claim has given the task to the session, so that later candidates are compared with it."""
         if task.losses:
             self._session_tasks_with_losses.append(task)
 
     def _conflicts(self, task: TaskRow) -> bool:
-        """Whether the task must be kept apart from one that the session already has."""
         if not task.losses:
             return False
         others = self._session_tasks_with_losses
@@ -90,5 +86,4 @@ def can_survive_loss(task: TaskRow) -> bool:
 
 
 def _needs_separation(task: TaskRow) -> bool:
-    """Whether a task that is safe to repeat would fail if it lost one more worker."""
     return task.retry_mode == RetryMode.SAFE and not can_survive_loss(task)

@@ -1,7 +1,7 @@
 """Keeps a claim from starting a task beside another one with its debounce key or unique key.
 
-A debounced task *follows* the last task with its key that has started, and waits until that one has ended, retries
-included. A unique key names at most two tasks that may run, the newest and the *borrower*
+A debounced task is a *follower* of the last task with its key that has started, and waits until that one has ended,
+retries included. A unique key names at most two tasks that may run, the newest and the borrower
 (`ordering/borrowed_keys.py`). Neither kind waits for an UNKNOWN task that only an operator can resolve.
 
 A claim locks the task that it compares its own with, so that no operator or other claim restarts that task unseen.

@@ -1,14 +1,9 @@
 """Remembers where the READY tasks of each queue, lane, handler and tier begin in the claim index.
 
-While a long transaction keeps an old snapshot open, the database cannot remove the index entries of tasks that have
-left the queue, and each claim would have to pass them all. A *bookmark* lets it start after these dead rows.
-`databases/bookmarks.py` decides when bookmarks are needed.
+A bookmark is a value of `dispatch_at`. `databases/bookmarks.py` decides when bookmarks are needed.
 
-A task can become READY at any place, even before the bookmark. If a hint announces it, the bookmark moves back before
-the next claim. A periodic scan finds the others.
-
-A bookmark is a value of `dispatch_at`, the column that orders the tasks within a tier. A task is *announced* when a
-hint has named it, and *placed* once its position in the index has been read.
+A task can become READY at any place, even before the bookmark. If a hint *announces* it, the next claim reads its place
+and moves the bookmark back. A periodic scan finds the others.
 """
 
 import threading
@@ -28,22 +23,16 @@ _COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
 
 
 def current() -> "IndexBookmarks | None":
-    """Returns where the READY tasks begin in the claim index, or None if claims must read it from its start.
-
-    The bookmarks are kept only while an old snapshot keeps dead rows in the index.
-    """
-    # `place` returns the object that is stored under this name. It calls `_scanned` to create and to refresh it.
+    """Returns the bookmarks, or None unless an old snapshot keeps dead rows in the index."""
     return bookmarks.place("task_to_claim", _scanned)
 
 
 def note_hint(hint: Hint) -> None:
-    """Passes the task of a WORK_ADDED hint to the bookmarks. The server subscribes this function to all hints."""
     if hint.kind is HintKind.WORK_ADDED and hint.task_id:
         note_ready(hint.queue_id, hint.task_id)
 
 
 def note_ready(queue_id: str, task_id: str) -> None:
-    """Tells the bookmarks, if there are any, that a task has become READY."""
     in_use = current()
     if in_use is not None:
         in_use.announce(queue_id, task_id)
@@ -70,7 +59,6 @@ class IndexBookmarks:
             self._announced[queue_id].add(task_id)
 
     def place_announced(self, tx: Tx, queue_ids: Collection[str]) -> None:
-        """Reads where the announced tasks of these queues are in the index, and moves the bookmarks back to them."""
         with self._lock:
             task_ids = [task_id for queue_id in queue_ids for task_id in self._announced.pop(queue_id, ())]
         if not task_ids:
@@ -115,8 +103,7 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
     """Moves the bookmarks back to these rows where necessary. Returns the queues in which any was set or moved."""
     moved = set()
     for queue_id, lane, handler_ref, tier, dispatch_at in rows:
-        # A task waits for its resource key in the lane HELD, and moves to the claimable lane KEYED once the key has
-        # room. No hint names the task then, so the bookmark of KEYED must already cover the HELD tasks.
+        # No hint names a task that moves from HELD to KEYED, so the bookmark of KEYED must already cover HELD tasks.
         claimable_lane = Lane.KEYED.value if lane == Lane.HELD else lane
         tiers = starts.setdefault(queue_id, {}).setdefault((claimable_lane, handler_ref), {})
         if tier not in tiers or dispatch_at < tiers[tier]:
@@ -128,8 +115,8 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
 def _first_rows_sql(tx: Tx) -> str:
     """Selects the first row of each queue, lane, handler and tier, passing a dead row at most once.
 
-    The query is recursive. It finds each queue's first READY row, and from each row `f` it jumps to the first row with
-    a higher lane, handler or tier. A queue is skipped if all its unfinished tasks are running.
+    From each row `f`, it jumps to the first with a higher lane, handler or tier. A queue is skipped if all its
+    unfinished tasks are running.
     """
     next_group = (
         f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"

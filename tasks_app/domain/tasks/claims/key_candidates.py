@@ -1,16 +1,9 @@
 """Finds a claim's candidates in a queue that has fairness keys (docs/internals/decisions/fairness-keys.md).
 
-In such a queue the keys take turns, so the oldest task need not be the next. `candidates` has three steps:
-
-1. It reads the keys whose turn is next (`key_index.py`). They are stored as *backlogs*: one row for each key, lane,
-   handler and tier that has READY tasks.
-2. It reads the first tasks of those backlogs (`key_tasks.py`).
-3. It lets `rules/key_choice.py` put the tasks in order.
-
-A claim of n tasks serves at most n keys, so its cost depends neither on the number of keys nor on their tasks.
+It reads the keys whose turn is next and their first tasks, and lets `rules/key_choice.py` order those. A claim of n
+tasks serves at most n keys, so its cost depends neither on the number of keys nor on their tasks.
 
 Nothing here locks or changes a row. Keys whose rows are out of date are noted in the ledger, which corrects them.
-A function that returns a `Read` is a generator: it yields queries, and `shared_reads.py` sends it their rows.
 """
 
 from collections import Counter, defaultdict
@@ -53,9 +46,8 @@ def candidates(
     capacity.may_have_more |= with_spares.may_have_more
     passed = capacity.contention.passed
     for contender in contenders:
-        if contender.allowance is not None:  # The key has limits, which allow only this many more tasks.
-            # The claim has skipped the `passed` tasks, because other transactions had locked them. It cannot take
-            # them, so they must not use up the key's allowance.
+        if contender.allowance is not None:
+            # The claim cannot take the tasks that it has passed, so they must not use up the key's allowance.
             tasks[contender.key] = [task for task in tasks.get(contender.key, ()) if task.task_id not in passed]
     chosen = key_choice.choose(
         contenders, tasks, clock=first.clock, limit=with_spares.remaining, urgent_limit=with_spares.urgent_left
@@ -70,9 +62,7 @@ def candidates(
 def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Contender], keys: Sequence[Key]) -> int:
     """Returns how many of the chosen tasks the worker may take, and notes in `capacity` if a slow key cut them short.
 
-    `keys` has the key of each chosen task. A key is *slow* if its latest task on this worker ran long. Once such a key
-    has a slot, its tasks may not be prefetched, because they would delay the prefetched tasks of other keys. The claim
-    stops at the first such task, so that no later task overtakes it.
+    `keys` has each task's key. The claim stops at the first that may not be prefetched, so that none overtakes it.
     """
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
@@ -84,7 +74,6 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
 
 
 def _with_spares(capacity: Capacity) -> Capacity:
-    """Returns the capacity plus the *spares*: extra candidates, in case concurrent claims lock the chosen ones."""
     # If only some slots may go to urgent tasks, urgent and normal tasks are locked separately, and each need spares.
     has_urgent_limit = 0 < capacity.urgent_left < capacity.remaining
     sets_of_spares = 2 if has_urgent_limit else 1
@@ -113,7 +102,6 @@ def _read_keys_and_tasks(
         first = yield from read_first_keys(
             ledger, queue_id, seeks, with_spares, tried, skipped=skipped, extra_rows=extra_rows
         )
-        # A key's `gate` has its limits. The key is closed while a pause, a hold or a limit keeps its tasks waiting.
         closed = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
@@ -168,7 +156,6 @@ def _tasks_to_read(
     capacity: Capacity,
     with_spares: Capacity,
 ) -> list[tuple[Backlog, int]]:
-    """Returns each backlog with the number of tasks to read from it."""
     by_tier_and_key: dict[int, dict[Key, Contender]] = defaultdict(dict)
     for backlog in usable:
         by_tier_and_key[backlog.group.tier][backlog.key] = contenders[backlog.key]
@@ -223,7 +210,6 @@ def _read_tasks(
 
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
-    """Records which of the keys are near their limits, and when the next closed key opens."""
     for backlog in first.backlogs:
         if is_scarce(backlog.gate, capacity.remaining):
             capacity.limits.scarce_keys.add((queue_id, backlog.key))
@@ -240,7 +226,6 @@ def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Count
         if budget is not None:
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
             if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
-                # `next_start_at` returns None if reserved tasks need all the starts that the rate allows at once. The
-                # next start then depends on when those tasks start, which no hint announces. So the claim is tried
-                # again after the interval between two starts.
+                # If reserved tasks need all the starts that the rate allows at once, the next start depends on when
+                # they start, which no hint announces. So the claim is tried again after the interval between starts.
                 capacity.retry_by(gate.next_start_at(now_us) or now_us + budget.per_us // budget.starts)

@@ -1,14 +1,7 @@
-"""Reads the fairness keys whose turn is next in a queue, without locks, for `key_candidates.py`.
+"""Reads the fairness keys whose turn is next in a queue, without locks, in the order of `rules/key_choice.py`.
 
-The table `orbit_key_backlog` has a row, a *backlog*, for each key and `Group` (lane, handler and tier) with READY
-tasks. Its index puts first the keys with the lowest *share*: the slots that a key occupies, relative to its weight.
-Among equal shares, the earliest `turn` in the queue's round robin comes first (`rules/key_choice.py`).
-
-The stored rows can be out of date in two ways. This transaction's changes are still in the ledger, and this server
-keeps the changes of recent transactions in memory for a while (`fairness/deferred.py`). So `read_first_keys` reads the
-rows, and then applies both kinds of change to them.
-
-A function that returns a `Read` is a generator: it yields queries and receives their rows.
+The stored rows lack this transaction's changes, and those that this server has deferred (`fairness/deferred.py`). So
+`read_first_keys` applies both kinds to the rows that it reads.
 """
 
 import time
@@ -47,8 +40,8 @@ class Backlog(NamedTuple):
     group: Group
     turn: int  # the key's next place in the round robin, on the scale of the queue's clock
     turn_at: int  # when it got that turn; this breaks ties
-    opens_at: int  # `backlogs.OPEN`, or until when a pause, a hold or a limit keeps the key *closed*
-    gate: KeyGate  # the key's limits, and how many slots it occupies
+    opens_at: int  # `backlogs.OPEN`, or until when the key is closed
+    gate: KeyGate
 
 
 class FirstKeys(NamedTuple):
@@ -62,8 +55,6 @@ class FirstKeys(NamedTuple):
 
 
 class _BacklogRow(NamedTuple):
-    """A row of `_backlogs_query`."""
-
     backlog_ref: int
     key: str
     group: Group
@@ -85,8 +76,7 @@ def read_first_keys(
 ) -> Read[FirstKeys]:
     """Returns the keys that could get one of the claim's slots.
 
-    `tried` has the IDs of the tasks that the claim has tried already, and `skipped` the backlogs that an earlier read
-    found unusable. Both are left out. `extra_rows` makes each seek read that many more backlogs.
+    The `tried` tasks and `skipped` backlogs are left out. `extra_rows` makes each seek read that many more backlogs.
     """
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
@@ -142,7 +132,6 @@ def read_first_keys(
 
 
 def _round_robin_of(found: Iterable[Backlog], clock: int, keyless_turn: int) -> RoundRobin:
-    """Returns the queue's round robin with the keys that were read, and with the tasks that have no key."""
     positions: dict[Key, Position] = {None: Position(keyless_turn, turn_at=0, weight=1)}
     for backlog in found:
         positions[backlog.key] = Position(backlog.turn, backlog.turn_at, backlog.gate.weight)
@@ -176,7 +165,6 @@ def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
 
 
 def _queue_query(tx: Tx, queue_id: str) -> Query:
-    """Selects the queue's round robin, when a closed key next opens, the slots of keyless tasks, and the defaults."""
     keyless_in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
         f"(SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = %s AND fairness_key IS NULL)"
@@ -292,5 +280,4 @@ def _unwritten_backlogs(
 
 
 def _after_change(gate: KeyGate, change: KeyChange | None) -> KeyGate:
-    """Returns a key's gate with the slots that this transaction has taken or freed."""
     return gate if change is None else gate.after(running=change.unwritten_slots, reserved=change.claimed)

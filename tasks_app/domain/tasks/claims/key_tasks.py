@@ -1,9 +1,4 @@
-"""Reads the first tasks of fairness keys from `task_of_fairness_key`, without locks, for `key_candidates.py`.
-
-`task_of_fairness_key` is an index of the tasks. A *backlog* is one key's READY tasks of one lane, handler and tier, and
-`backlog_ref` is the ID of its row, or None if that is not written yet. A `Read` is a generator that yields queries and
-receives their rows, so that several reads can share a round trip.
-"""
+"""Reads the first tasks of fairness keys' backlogs, without locks."""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -20,8 +15,6 @@ _COLUMNS: Final = "t.tier, t.dispatch_at, t.available_at, t.task_id, t.fairness_
 
 
 class KeyTask(NamedTuple):
-    """A candidate, with the fairness key and the group (lane, handler and tier) in which it was found."""
-
     candidate: Candidate
     key: str
     group: Group
@@ -69,7 +62,6 @@ def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
 
 
 def _several_query(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Query:
-    """Selects the wanted number of tasks from each backlog."""
     select = (
         f"SELECT {_COLUMNS} FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = {queue_id} AND state = 'READY' AND fairness_key = {key} AND lane = {lane} AND handler_ref ="

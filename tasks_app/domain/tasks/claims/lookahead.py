@@ -1,10 +1,7 @@
 """Lets concurrent claims pass each other, although they all read the same first tasks.
 
-A claim lines up *spares* behind the tasks that it has chosen, and locks the first free ones in that line. The number of
+A claim lines up spares behind the tasks that it has chosen, and locks the first free ones in that line. The number of
 spares follows the contention that this process has met, so a server that is alone reads none.
-
-A claim *passes* a task if another transaction has locked or taken it. An *urgent* task has a priority above 0 in a
-STRICT namespace. A claim may take `capacity.remaining` tasks, of which `capacity.urgent_left` may be urgent.
 """
 
 from collections import Counter
@@ -28,13 +25,11 @@ class Line(NamedTuple):
 
 
 def spares_for(request: ClaimRequest) -> int:
-    """Returns how many spares a claim should read, judging by the earlier claims of its queues."""
     return _spares.get(min(request.queue_ids, default=""), 0)
 
 
 def remember(request: ClaimRequest, passed: int) -> None:
-    """Records how many tasks a claim has passed because others had them. Without contention, the spares decay."""
-    # The next claim gets over twice as many spares as this one passed. A larger number shrinks by an eighth per claim.
+    """Records how many tasks a claim has passed. Without contention, the spares decay."""
     needed = min(SPARES_MAX, _SPARES_MIN + 2 * passed) if passed else 0
     decayed = spares_for(request) * 7 // 8
     spares = max(needed, decayed)

@@ -1,13 +1,4 @@
-"""Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/claim-index.md).
-
-The index groups tasks by queue, lane and handler, and keeps each group in claim order. A "seek" reads the start of one
-group. `candidates.py` merges the rows.
-
-A READY task is claimable in two lanes: OPEN (it has no resource key) and KEYED (its key has a free permit). Within a
-group, `tier` sorts first. It is below 0 for *urgent* tasks, those with a priority above 0 in a STRICT namespace.
-
-Bookmarks exist only while the index has many dead rows. They say where the live tasks of each group and tier begin.
-"""
+"""Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/claim-index.md)."""
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -25,8 +16,6 @@ _ORDER = "tier, dispatch_at, available_at, task_id"
 
 
 class Seek(NamedTuple):
-    """One group of the claim index, whose first tasks a claim reads."""
-
     queue_id: str
     lane: int
     handler_ref: int
@@ -41,7 +30,7 @@ def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:
-        bookmarks.place_announced(tx, queue_ids)  # This moves the bookmarks back to newly READY tasks.
+        bookmarks.place_announced(tx, queue_ids)
         return [seek for seek in seeks if bookmarks.of(*seek)]
     seek_count = len(queue_ids) * len(lanes) * len(refs)
     return list(seeks) if seek_count <= DIRECT_SEEKS_MAX else None
@@ -107,9 +96,8 @@ def rows_query(
 ) -> Query:
     """Selects at least the first `wanted + tried` rows of each queue.
 
-    `urgent_left` is how many urgent tasks the claim may still take. `tried` is the number of extra rows: for the tasks
-    that the claim has already tried, and for *spares*, which it needs if other claims take the first tasks.
-    With up to `DIRECT_SEEKS_MAX` seeks, each returns that many. `keyless` selects only tasks without a fairness key.
+    `tried` counts the extra rows, for tried tasks and spares. With up to `DIRECT_SEEKS_MAX` seeks, each returns that
+    many. `keyless` selects only tasks without a fairness key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
@@ -121,7 +109,7 @@ def rows_query(
     )
     names: tuple[str, ...] = Seek._fields
     bookmarks = index_bookmarks.current()
-    if bookmarks is not None:  # `front` is the bookmark: the `dispatch_at` at which the tier's live tasks begin.
+    if bookmarks is not None:  # `front` is the bookmark.
         select += " AND tier = {tier} AND dispatch_at >= {front}"
         names += ("tier", "front")
     starts_by_queue = _starts_by_queue(seeks, bookmarks)
@@ -130,7 +118,6 @@ def rows_query(
     params: list[Any] = []
     for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
         first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
-        # `for_each` repeats the SELECT for each start, and fills the `{names}` in it with that start's values.
         sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
         # Merging the seeks in the database saves sending the extra rows of each. SQLite has a single writer, so its
         # claims never compete, and read no spares.
@@ -140,7 +127,7 @@ def rows_query(
         selects.append(sql)
         params += values
     if not selects:
-        return "SELECT 1 WHERE FALSE", params  # There is nothing to read, so this selects no rows.
+        return "SELECT 1 WHERE FALSE", params
     if len(selects) == 1:
         return selects[0], params
     return tx.dialect.union_all(selects), params

@@ -1,11 +1,6 @@
-"""Locks the tasks that a claim has chosen, and assigns them to the worker session. `selection.py` calls both steps.
+"""Locks the tasks that a claim has chosen, and assigns them to the worker session.
 
-Another claim may have locked a chosen task in the meantime. So `lock_tasks` gets a `Line`: the chosen tasks, followed
-by replacements. It locks the first free ones.
-
-`assign_tasks` then checks each locked task for what the index cannot show, such as its deadline and its resource key.
-A task that passes becomes RESERVED. If the worker runs its offers at once, the request has a `starter`, and a task that
-is safe to retry can become RUNNING instead.
+Each locked task is first checked for what the index cannot show, such as its deadline and its resource key.
 """
 
 from collections.abc import Sequence
@@ -33,11 +28,9 @@ from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
 
 class LockedCandidates(NamedTuple):
-    """What `lock_tasks` has locked, and what it had to pass over."""
-
     unassigned: list[Offer]  # in the order in which the tasks were chosen
     consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
-    passed: list[str]  # the tasks that another transaction has locked or taken
+    passed: list[str]
 
 
 def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Grants) -> LockedCandidates:
@@ -53,14 +46,12 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
     )
     claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
     wanted = [([candidate.task_id for candidate in line.candidates], line.wanted) for line in lines]
-    # Each statement locks the first `count` tasks of its line that are claimable and not locked by others.
     locks = [tx.dialect.lock_first(columns, "orbit_task", "task_id", line, claimable, count) for line, count in wanted]
     results, consumer = _send_with_credential(tx, locks, request.starter, grants)
 
     locked = LockedCandidates(unassigned=[], consumer=consumer, passed=[])
     for (task_ids, count), rows in zip(wanted, results, strict=True):
-        # Since the limits were read, an attempt may have ended or a deadline may have passed. So the transaction's
-        # clock is set again, to the time at which the rows were locked.
+        # Since the limits were read, an attempt may have ended or a deadline passed, so the clock is set again.
         tx.set_now(max((now_us for now_us, *_ in rows), default=0), again=True)
         offers = {offer.task.task_id: offer for offer in map(_offer_from, rows)}
         for task_id in task_ids:
@@ -157,14 +148,14 @@ def assign_tasks(
         if task.task_id in too_early:
             isolation.postpone(task)  # This is no crash isolation, but the task is hidden from claims in the same way.
             continue
-        # The tasks of a fairness key that runs slowly on this worker may not be prefetched. The claim never chooses
-        # such a task, but may have locked it as a replacement. It then stops, so that no later task overtakes this one.
+        # The claim never chooses such a task of a slow key, but may have locked it as a spare. It then stops, so that
+        # no later task overtakes this one.
         if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
         if not capacity.is_open(task.queue_id):
             continue
-        if not isolation.admit(task):  # Tasks that may have killed a worker are kept apart.
+        if not isolation.admit(task):
             continue
         if not permits.acquire(task):
             continue
@@ -178,19 +169,17 @@ def assign_tasks(
 
 
 def _waiting_for_other_runs(ledger: Ledger, offers: Sequence[Offer]) -> set[str]:
-    """Returns the tasks that must wait for an earlier run of their own work, or for another task with their key."""
     tasks = [offer.task for offer in offers if not offer.task.is_past_deadline(ledger.tx.now_us)]
     return late_attempts.waiting_for_earlier_run(ledger.tx, tasks) | earlier_runs.must_wait(ledger, tasks)
 
 
 def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> None:
-    """Counts the turn of a task without a fairness key. In a queue with keys, those tasks take turns like one key."""
+    """In a queue with fairness keys, the tasks without one take turns like one key."""
     if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
         ledger.keys.note_claim(task.queue_id, None)
 
 
 def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
-    """Notes in the offer whether few starts are left for its task."""
     if capacity.limits.is_limited(offer.task):
         offer = replace(offer, is_limited=True)
     return offer
@@ -222,7 +211,6 @@ def _may_start_ahead(task: TaskRow) -> bool:
 
 
 def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:
-    """Assigns the task to the session: RUNNING if there is a starter, otherwise RESERVED."""
     now_us = ledger.tx.now_us
     token = task.fencing_token + 1
     changes = {"attempt_id": ids.new_id(now_us), "session_id": session_id, "fencing_token": token}

@@ -1,9 +1,4 @@
-"""The steps of a claim's rounds, and what it remembers between them. `claims.py` runs the steps.
-
-In each round, `take` chooses among the candidates, locks them and assigns them to the worker. Two things can leave the
-claim short. A task that it has locked (*tried*) can turn out to be expired or blocked. And another transaction can have
-locked a task first, which the claim has then *passed*. `read_again` leaves both kinds out of the next round.
-"""
+"""The steps of a claim's rounds, and what it remembers between them. `claims.py` runs the steps."""
 
 from collections.abc import Sequence
 from enum import Enum, auto
@@ -69,8 +64,7 @@ class Selection:
     def postpone_for_crash_isolation(self) -> bool:
         """Postpones the next tasks that must not run on this worker, and returns whether there were any.
 
-        Crash isolation keeps apart the tasks that may have killed a worker. This method acts only after the claim has
-        postponed one such task. Hundreds may follow that one, and a claim for one slot would need a round for each.
+        It acts only after the claim has postponed one. Hundreds may follow, and would otherwise need a round each.
         """
         if not self._isolation.postponed_any:
             return False
@@ -78,7 +72,7 @@ class Selection:
         refused = self._isolation.refuse_leading(ahead)
         if refused:
             self._tried.update(candidate.task_id for candidate in refused)
-            # A `Line` lists candidates, and how many of them to lock. `_assign` postpones these tasks, and offers none.
+            # `_assign` postpones these tasks, and offers none.
             self._assign(self._lock([lookahead.Line(refused, len(refused))]))
         return bool(refused)
 
@@ -107,14 +101,12 @@ class Selection:
         fairness, passed = self._capacity.fairness, self._capacity.contention.passed
         if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
             return True
-        # A fairness key is *slow* if its latest task on this worker ran long. Its tasks may not be prefetched, and
-        # `needs_free_slot` means that the choice stopped before such a task. Another round would stop there too. The
-        # claim has got that far if it took all it chose, or if replacements for passed tasks filled the free slots.
+        # If the choice stopped before a slow key's task, another round would stop there too. The claim has got that far
+        # if it took all it chose, or if spares filled the free slots.
         has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
         return fairness.needs_free_slot and has_reached_slow_key
 
     def outcome(self) -> ClaimOutcome:
-        """Returns the offers, with what the scheduler needs in order to decide when to claim again."""
         capacity, limits, permits = self._capacity, self._capacity.limits, self._permits
         reason_if_empty = EmptyReason.KEY_LIMIT if limits.has_fairness_limits else EmptyReason.NO_WORK
         return ClaimOutcome(
@@ -129,16 +121,11 @@ class Selection:
         )
 
     def _choose(self, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """Returns the first candidates. With strict priorities, the queues share the claim by weight."""
         capacity, fairness = self._capacity, self._capacity.fairness
         limit = fairness.before_slow_key if fairness.needs_free_slot else capacity.remaining
         return self._request.allocate(candidates, limit, capacity.weights, capacity.urgent_left)
 
     def _lock_with_spares(self, chosen: Sequence[Candidate], candidates: Sequence[Candidate]) -> LockedCandidates:
-        """Locks the chosen tasks. If others have locked some, *spares* replace them: further candidates.
-
-        The more tasks were locked by others, the more spares the next read includes.
-        """
         contention = self._capacity.contention
         spares = contention.spares - len(contention.passed)
         locked = self._lock(lookahead.lines(chosen, candidates, self._capacity, spares))

@@ -1,7 +1,7 @@
 """Keeps claims from reserving more tasks than the start rates of their queues and application will let start.
 
-A start rate is a token bucket, the *budget*. `budget.starts` is the bucket's size, and `budget.left` what it holds now.
-A task takes its token only when it starts, so a claim must set one token aside for each task that is already reserved.
+A budget is a token bucket of the size `budget.starts`. A task takes its token only when it starts, so a claim must set
+one aside for each task that is already reserved.
 
 Budgets and reservations are read by one statement. With two reads, a task that started between them could be missed:
 its token would still be in the budget, and it would no longer be reserved.
@@ -40,7 +40,6 @@ def read(tx: Tx, application_id: str, queue_ids: Collection[str]) -> dict[str, S
 
 def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
     """Raises RunningLimit if a concurrent claim relies on the same tokens. Call it after the claim's last flush."""
-    # With a single writer (SQLite), no claim can be concurrent.
     if not outcome.has_start_rate or not outcome.offers or tx.dialect.has_single_writer:
         return
     application_id = outcome.offers[0].task.application_id
@@ -54,7 +53,6 @@ def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
 
 
 def _query(tx: Tx, application_id: str, queue_ids: Collection[str]) -> Query:
-    """Selects, for each queue, its reserved tasks, those of its application, and the limits of both."""
     tasks = f"orbit_task t{tx.dialect.force_index('task_in_state')}"
     sql = (
         f"SELECT q.queue_id, (SELECT COUNT(*) FROM {tasks} WHERE t.queue_id = q.queue_id AND t.state = 'RESERVED'),"

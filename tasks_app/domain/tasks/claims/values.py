@@ -1,8 +1,4 @@
-"""The input and the result of a claim. `claims.py` is the operation.
-
-A namespace's policy is STRICT, where a higher priority always goes first, or AGED, where a priority only gives a head
-start in waiting time. A `Claimant` describes the worker session that claims.
-"""
+"""The input and the result of a claim."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +15,7 @@ class EmptyReason(Enum):
 
     NO_WORK = "no_work"
     QUEUE_PAUSED = "queue_paused"
-    QUEUE_HELD = "queue_held"  # a snoozing task has put the queue on hold
+    QUEUE_HELD = "queue_held"
     APPLICATION_LIMIT = "application_limit"  # the application has reached its `max_running`
     QUEUE_LIMIT = "queue_limit"  # the queue has reached its `max_running`, or other claims kept using up a limit
     START_RATE = "start_rate"
@@ -37,12 +33,10 @@ class Candidate(NamedTuple):
 
     @property
     def is_urgent(self) -> bool:
-        """Whether the task has a priority above 0 in a STRICT namespace."""
         return self.tier < 0
 
 
-# A function that chooses which candidates a claim takes, and so decides what is fair.
-# Its arguments are the candidates, the limit, the weights by queue, and how many of the chosen may be urgent.
+# Chooses the tasks of a claim, given the candidates, the limit, the weights by queue, and the limit for urgent tasks.
 Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
 # Takes the candidates that a claim has room for, and returns how many it may take. The rest are left to other workers.
 Share = Callable[[Tx, Sequence[Candidate]], int]
@@ -67,15 +61,10 @@ class ClaimRequest:
     """A session's request for up to `limit` tasks.
 
     `queue_ids` is one queue in an AGED namespace, and all of the session's queues in a STRICT one.
-    `urgent_limit` is how many of the tasks may have a priority above 0, so that slots stay free for the others.
-    None means all.
-    `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
-    transaction that claims them. `starts_ahead` means that a started task may still have to wait for a slot on the
-    worker. A task with a time limit, a resource key or a scarce permit is then only reserved.
-    The first `free_slots` tasks of a claim can run at once, and the others wait in the worker's *reserve*.
-    `slow_keys` are the (queue, fairness key) pairs whose latest task on this worker was slow. Their tasks would delay
-    the others in the reserve, so a slow key that already has a slot gets a further task only for a free slot.
-    `is_speculative` means that no work is expected, so a plain read checks for some before a transaction begins.
+    `urgent_limit` is how many of the tasks may be urgent, so that slots stay free for the others. None means all.
+    `starter` is set if the session runs its offers immediately, so that the claim can start those that are safe to
+    retry. `starts_ahead` means that a started task may still have to wait for a slot on the worker.
+    The first `free_slots` tasks can run at once. `slow_keys` has (queue, fairness key) pairs.
     """
 
     claimant: Claimant
@@ -92,7 +81,6 @@ class ClaimRequest:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no task could match, so that no query is needed."""
         return not self.claimant.handler_refs or not self.queue_ids or self.limit < 1
 
     @property

@@ -40,7 +40,6 @@ def yield_reservations(
 def _yield_in(
     tx: Tx, request: ClaimRequest, reservations: Sequence[AttemptRef], free_urgent_slots: int | None
 ) -> list[AttemptRef]:
-    # `candidates` are the tasks that the session could claim now, and `room` says how many more each queue allows.
     candidates, room = claimable(tx, request)
     if not candidates:
         return []
@@ -70,7 +69,6 @@ def _yield_in(
 
 
 def _yield_one(ledger: Ledger, row: TaskRow) -> None:
-    """Returns a reserved task to its queue, and hides it from claims for a short time."""
     jitter = random.uniform(1 - YIELD_JITTER_RATIO, 1 + YIELD_JITTER_RATIO)  # noqa: S311
     delay_ms = settings.ORBIT.yield_delay_ms * jitter
     yields = row.yields + 1
@@ -91,9 +89,8 @@ def choose(
     One reservation yields for each task whose priority is at least `min_delta` higher. The most urgent task replaces
     the lowest priority, and among equals the newest claim. A task that has yielded too often is exempt.
 
-    In this function, *urgent* means a priority above 0, and *normal* any other. A worker can keep some slots for normal
-    tasks (`normal_reserved_slots`). `free_urgent_slots` is how many more urgent tasks it may take, or None without such
-    a limit. Once that number is 0, an urgent task can only replace another urgent task.
+    A worker can keep some slots for normal tasks. `free_urgent_slots` is how many more urgent tasks it may take, or
+    None without such a limit. Once that number is 0, an urgent task can only replace another urgent task.
     """
     # Sorted so that the next one to go is at the end.
     candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)

@@ -1,11 +1,7 @@
 """Decides whether each submission is a duplicate, joins an unfinished task, is a new task or is refused.
 
-`to_candidates` validates the requests before the transaction. `read_snapshot` reads the rows that the decision needs,
-and `admit` applies the rules to them. To add a rule, add a step to `_decide`. If the rule needs more rows, add a query
-to `read_snapshot`, so that it costs no extra round trip.
-
-Three kinds of key occur. `submission.key` is the idempotency key, and a *record* is its stored row. A *unique key*
-allows one unfinished task, which later submissions *join*: they get its receipt. A *sequence key* orders tasks.
+To add a rule, add a step to `_decide`. If the rule needs more rows, add a query to `read_snapshot`, so that it costs no
+extra round trip.
 """
 
 from collections import Counter
@@ -66,7 +62,7 @@ class QueueRow(NamedTuple):
     application_max_unfinished: int | None
     application_unfinished: int
     deleted_at: int | None
-    has_standing_cancels: bool  # whether a standing cancel in its namespace may cover one of the submissions
+    has_standing_cancels: bool  # in its namespace, that may cover one of the submissions
 
     def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
         """Returns the error if no further task fits. This only avoids writes: the guarded counter updates decide."""
@@ -89,13 +85,11 @@ class Snapshot(NamedTuple):
     debounce_groups: DebounceGroups  # locked; `admit` adds the new tasks to them
     unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
     cancels: Sequence[Order]  # the standing cancels that may cover submissions which were waiting in an outbox
-    sequence_room: SequenceRoom  # counts the tasks that wait in a sequence for a submission's ancestors
+    sequence_room: SequenceRoom
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
-    """Pairs each submission with its validation error, if it has one."""
     return [
-        # `held_back` is the error for an item of a batch that must not pass a refused item of its sequence.
         Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.held_back)
         for submission in map(old_placeholders.converted, submissions)
     ]
@@ -169,8 +163,7 @@ def _note_new_task(
         added = added_by_queue[task.queue_id], added_by_queue.total()
         if _quota_error(snapshot, submission, *added) is not None:
             return None
-        # `_quota_error` leaves out the tasks that wait in a sequence behind this task's ancestors (`sequence_room.py`).
-        # The guarded counter updates count every task, and might refuse this one. `uses_sequence_room` prevents that.
+        # If the task fits only with its sequence's room, the guarded counter updates must not refuse it.
         if snapshot.queues[task.queue_id].quota_error(*added) is not None:
             submission = replace(submission, uses_sequence_room=True)
         added_by_queue[task.queue_id] += 1
@@ -211,7 +204,6 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     sequence_places.require_other_key_than_ancestors(request, parent)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, debounce_group)
-    # The task is canceled on arrival if it is a tombstone, or if a cancel of its tree or a standing cancel covers it.
     tree_cancel = None if request.undo else cancel_of_late_child(parent)
     canceled_by = submission.canceled_by or tree_cancel or _covering_cancel(snapshot, submission, task)
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
@@ -230,7 +222,6 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
 
 
 def _delayed_for_stopping_task(tx: Tx, snapshot: Snapshot, request: SubmitRequest, task: TaskView) -> TaskView:
-    """Returns the task, scheduled for later if a canceled task with its unique key is still running."""
     if not snapshot.unique_keys.must_wait(request):
         return task
     available_at = max(task.available_at, stopping.next_check_at(tx.now_us, task.deadline_at))
@@ -249,10 +240,7 @@ def _quota_error(
 
 
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
-    """Returns the submission with the mark of the task that submits it, if that may have run before a restore.
-
-    The mark comes from the request's `restore_token`, or else from the parent's row (`rules/restores.py`).
-    """
+    """Passes on the mark of the submitting task, if that may have run before a restore (`rules/restores.py`)."""
     if submission.request.restore_token is not None:
         # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
         token = min(int(submission.request.restore_token), tx.now_us)
@@ -287,7 +275,6 @@ def _raise_if_error(error: OrbitError | None) -> None:
 
 
 def _earlier_receipt(tx: Tx, snapshot: Snapshot, submission: Submission) -> Receipt | None:
-    """Returns the receipt of an earlier submission with the same idempotency key and content, if there is one."""
     record = snapshot.records.get(submission.key)
     if record is None:
         return None
@@ -296,7 +283,6 @@ def _earlier_receipt(tx: Tx, snapshot: Snapshot, submission: Submission) -> Rece
 
 
 def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> None:
-    """Raises NotFound, or PermissionDenied if the queue is outside the credential's scope."""
     queue, field = snapshot.queues.get(request.queue_id), "queue_id" if request.queue is None else "queue"
     if queue is None:
         raise errors.NotFound.about(field, "no such queue", "no such queue")
@@ -323,11 +309,7 @@ def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None
 
 
 def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) -> TaskRow | None:
-    """Returns the parent task, or None if the request names none.
-
-    Raises FailedPrecondition if the parent is not running under the given fencing token. The same error is raised if
-    the parent is being canceled and is a *flow*: a chain, a group or a chord.
-    """
+    """Returns the parent, if the request names one. A *flow* is a chain, a group or a chord."""
     if request.parent_task_id is None:
         return None
     parent = snapshot.parents.get(request.parent_task_id)
@@ -342,7 +324,6 @@ def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) 
 
 
 def _runs_under_token(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitRequest) -> bool:
-    """Whether the parent is the principal's, and runs with a valid lease under the token that the request names."""
     return (
         parent.namespace_id == principal.namespace_id
         and parent.state is TaskState.RUNNING
@@ -352,7 +333,6 @@ def _runs_under_token(tx: Tx, principal: Principal, parent: TaskRow, request: Su
 
 
 def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None) -> int:
-    """Returns the requested priority, or else that of the parent, the queue or the namespace."""
     if request.priority is not None:
         return request.priority
     if parent is not None:
@@ -364,14 +344,12 @@ def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None
 
 
 def _fairness_key(request: SubmitRequest, parent: TaskRow | None) -> str | None:
-    """Returns the requested key, or else that of the parent."""
     if request.fairness_key is None and parent is not None:
         return parent.fairness_key
     return request.fairness_key
 
 
 def _tags(submission: Submission, parent: TaskRow | None) -> tuple[str, ...]:
-    """Returns the tags of the replayed task, or else those of the request together with the inherited ones."""
     if submission.replayed_tags:
         return submission.replayed_tags
     parent_tags = () if parent is None else decode_tags(parent.tags)
@@ -429,8 +407,7 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
     resource_keys = {request.resource_key for request in requests if request.resource_key is not None}
     if resource_keys:
         queries["resource_refs"] = _resource_refs_query(tx, namespace_id, resource_keys)
-    # These queries make the read of the records wait for uncommitted requests with the same keys. Their rows are
-    # unused.
+    # These queries make the read of the records wait for uncommitted requests with the same keys.
     locks = idempotency_locks.queries(tx, namespace_id, operation, keys)
     results = tx.queries(*locks, *queries.values())
     rows = dict(zip(queries, results[len(locks) :], strict=True))
@@ -462,7 +439,6 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
 
 
 def _queues_query(namespace_id: str, queue_ids: Collection[str], enqueued_at: int | None) -> Query:
-    """Selects the fields of `QueueRow`."""
     has_cancels, params = standing_cancels.exists(namespace_id, enqueued_at)
     return (
         "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished,"

@@ -22,8 +22,6 @@ STOPPED_MESSAGE: Final = "not tried in this request; send the item again with th
 
 
 class Verdict(Enum):
-    """What a batch's response says about one item."""
-
     ACCEPTED = "ACCEPTED"  # committed now, or by an earlier request with the same key
     REJECTED = "REJECTED"  # nothing was added; the batch continues
     UNKNOWN = "UNKNOWN"  # the task may or may not exist; ends the batch
@@ -64,8 +62,6 @@ def accept_all(
     while len(results) < len(submissions):
         if any(result.ends_batch for result in results) or is_over():
             break
-        # These are the items without a result. Those behind a refused item of their sequence are marked to be refused
-        # too.
         remaining = remaining_items(submissions, [result.error for result in results])
         group = remaining[:1] if one_by_one else remaining
         try:

@@ -1,7 +1,6 @@
 """Tracks debounced submits, so that only the last task of each debounce group runs.
 
-A *debounce group* is a run of submits with the same queue, handler and debounce key, each of which replaces the task of
-the one before. It has a row in `orbit_burst`.
+A group is a run of submits with the same queue, handler and debounce key, each replacing the task of the one before.
 
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task. Nothing else updates a group: it is over as soon as its
@@ -33,7 +32,7 @@ from tasks_app.states import NOT_STARTED, UNFINISHED, EventType, TaskState
 
 
 class GroupRow(NamedTuple):
-    """A row of `orbit_burst`. The fields have the names of its columns."""
+    """A row of `orbit_burst`."""
 
     burst_id: str
     task_id: str  # the group's newest task
@@ -127,16 +126,13 @@ class DebounceGroups:
         tx.script([(update, [*row[1:], row.burst_id]) for row in stored])
 
     def cancel_replaced(self, ledger: Ledger, inserted: Mapping[str, TaskRow], credential: Actor) -> None:
-        """Cancels the replaced tasks. Some may be among those that this transaction has `inserted`."""
         rows = {**self._tasks, **inserted}
         for task_id, (successor_id, actor) in self.replaced.items():
             row = rows[task_id]
             data = {"superseded_by": successor_id}
             # A worker may have reserved the task, and must drop it.
             ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
-            # `superseded_by` goes both into the event (`data`) and into the task's column of that name (`changes`).
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)
-            # The audit entry takes the revision before the change, and `move` has already raised it.
             ledger.write_audit(actor or credential, "task.superseded", row, revision=row.revision - 1, data=data)
 
 

@@ -1,8 +1,7 @@
 """Recognizes a repeated submission by its idempotency key.
 
-A key's record stores a *digest* of the request. The same key with the same digest is a duplicate, and with another
-digest a conflict. The *call digest* is a second one that keeps the call and its options apart, so that the error for a
-conflict can say which options differ.
+A record's second digest, the *call digest*, keeps the call and its options apart, so that the error for a conflict can
+say which options differ.
 """
 
 from collections.abc import Sequence
@@ -31,8 +30,6 @@ INSERT_COLUMNS: Final = (*RECORD_COLUMNS, "call_digest")
 
 
 class Record(NamedTuple):
-    """An idempotency record: the content that a key was first used with, and the task that it created."""
-
     key: str
     digest: bytes
     task_id: str
@@ -65,18 +62,15 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
     recorded = bytes(record.digest)
     if is_workflow_key(submission.key):
         return recorded
-    # A derived unique key is one that the SDK has computed from the arguments. Try the first request's key instead.
     if digest != recorded and is_derived(request.unique_key):
         (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
         if is_derived(first_key):
             request = replace(request, unique_key=first_key)
             digest = submission_request.digest(request, principal.policy)
-    # Try the other of the two policies.
     if digest != recorded and request.priority is None:
         other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
         if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
             return recorded
-    # Try each priority that the parent may have given this child before the policy changed.
     if digest != recorded and request.parent_task_id is not None:
         forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
         if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
@@ -87,16 +81,12 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
 
 
 def _has_policy_changed(principal: Principal, since: Record) -> bool:
-    """Whether the audit log shows a change of the namespace's policy since the record was written."""
     changes = AuditEntry.objects.filter(object_id=principal.namespace_id, action="namespace.set")
     return changes.filter(created_at__gte=since.created_at, data__contains='"policy"').exists()
 
 
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:
-    """Returns the call digest to store with the record, or None. Only a key that the caller chose needs one.
-
-    Replays, schedules, children and keys that the SDK has generated get None.
-    """
+    """Returns the call digest to store with the record, or None. Only a key that the caller chose needs one."""
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
     if is_generated_key(submission.key):
@@ -137,8 +127,7 @@ def find_receipt(
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
     """Selects idempotency records with a lock.
 
-    Take the keys' `idempotency_locks` first, so that the read waits for a record that another request has written but
-    not yet committed.
+    Take the keys' `idempotency_locks` first, so that the read waits for another request's uncommitted record.
     """
     # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")

@@ -26,8 +26,6 @@ SHARED_SECONDS_MAX: Final = 1.0  # the longest that one submit's lock wait can d
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A submit whose thread waits until it becomes the leader, or until a leader has run it."""
-
     submission: Submission
     outcome: Outcome | None = None  # stays None if the shared transaction failed, or stopped before this submit
     wakeup: threading.Event = field(default_factory=threading.Event)  # set when it may lead, or has been run
@@ -36,8 +34,6 @@ class _Request:
 
 @dataclass(slots=True)
 class _Backlog:
-    """The waiting submits of one credential, and the number of its running transactions."""
-
     waiting: list[_Request] = field(default_factory=list)
     running: int = 0
 
@@ -69,8 +65,7 @@ def _enqueue(principal: Principal, request: _Request) -> tuple[_Backlog, list[_R
         backlog.waiting.append(request)
         if not backlog.running:
             return backlog, _take_batch(backlog)
-    # A transaction is running. Wait until it ends or takes unusually long, and then lead the next one, unless another
-    # thread has taken this request into its batch.
+    # Wait until the running transaction ends or takes unusually long.
     request.wakeup.wait(_patience.seconds)
     with _lock:
         batch = _take_batch(backlog) if request in backlog.waiting else []
@@ -84,7 +79,6 @@ def _take_batch(backlog: _Backlog) -> list[_Request]:
 
 
 def _lead(principal: Principal, backlog: _Backlog, batch: list[_Request]) -> None:
-    """Runs the batch, wakes the next leader, and passes the outcomes to the threads that wait for them."""
     outcomes: list[Outcome] = []
     began = time.monotonic()
     try:

@@ -1,8 +1,7 @@
 """Claims in the transaction that accepts tasks, if a worker on this server is waiting for them. That saves a commit.
 
-The claim scheduler subscribes here, and grants the waiting worker a *turn*: the right to make one claim. That
-claim is an ordinary one, so limits and the dispatch order apply as always. It is tried only once: if it fails, the
-transaction is repeated without it, so that the tasks are still accepted.
+The claim scheduler subscribes here, and grants the waiting worker a turn. The claim is an ordinary one, so limits and
+the dispatch order apply. If it fails, the transaction is repeated without it, so that the tasks are still accepted.
 """
 
 from collections.abc import Callable, Sequence
@@ -59,8 +58,7 @@ class ImmediateClaim:
             return set()
         try:
             ledger.flush(is_last=False)  # This inserts the tasks, so that the claim can find them.
-            # The claim's read may start at a bookmark that is past the new tasks. Hints normally tell the bookmarks of
-            # such tasks, but they are sent only after the commit.
+            # A bookmark may be past the new tasks, and the hints that would move it are sent only after the commit.
             for task in new_tasks:
                 index_bookmarks.note_ready(task.queue_id, task.task_id)
             with telemetry.CLAIM_SECONDS.time():
@@ -90,13 +88,12 @@ class ImmediateClaim:
     def _report(self, outcome: ClaimOutcome | None) -> None:
         if self._turn is not None:
             if outcome is not None:
-                claims.committed(outcome)  # records the claim's metrics
+                claims.committed(outcome)
             self._turn.report(outcome)
             self._turn = None
 
 
 def _ask_for_turn(tasks: Sequence[TaskRow]) -> GrantedClaim | None:
-    """Returns a turn for a worker that waits for the first of the READY tasks, if there is such a worker."""
     ready = [task for task in tasks if task.state is TaskState.READY]
     if not ready:
         return None
@@ -111,10 +108,9 @@ def _ask_for_turn(tasks: Sequence[TaskRow]) -> GrantedClaim | None:
 
 def _claim_and_flush(ledger: Ledger, request: ClaimRequest) -> ClaimOutcome:
     try:
-        # An empty `Grants` says that this transaction has read no limits or credentials that the claim could reuse.
         outcome = claims.claim_alongside(ledger, request, Grants())
         ledger.flush()
-        claims.confirm(ledger.tx, outcome)  # raises if a concurrent claim has used up a start rate
+        claims.confirm(ledger.tx, outcome)
     except UNAVAILABLE_ERRORS:
         raise  # `run_transaction` decides whether to retry.
     except Exception as error:

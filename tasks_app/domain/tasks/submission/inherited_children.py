@@ -63,7 +63,6 @@ def match(tx: Tx, principal: Principal, parent: TaskRow | None, submission: Subm
 
 
 def _earlier_record(tx: Tx, parent: TaskRow, first_task_id: str, key: str) -> tuple[str, duplicates.Record] | None:
-    """Returns the latest original that has submitted the child with this key, and the record of that submission."""
     own_prefix = key_prefix(parent.task_id)
     if not key.startswith(own_prefix):
         return None

@@ -1,10 +1,6 @@
 """Builds and inserts the rows of the tasks that `admission.py` has admitted.
 
-Each task adds an idempotency record, its own row, an event and an audit entry. The inserts are usually sent together
-with the ledger's counter updates, in one round trip. If a task must change its state on arrival, they are sent first.
-
-`References` has the integers that stand for handlers and resource keys in a task's row (`registry.py`). They are
-unrelated to the column `reference`, the task's second ID.
+The inserts share a round trip with the ledger's counter updates, unless a task must change its state on arrival.
 """
 
 import json
@@ -102,7 +98,7 @@ def _add_tasks(
         _move_on_arrival(ledger, snapshot, new_tasks, added)
     else:
         for statement in inserts:
-            ledger.also(*statement)  # The flush sends it together with the ledger's own statements.
+            ledger.also(*statement)
     return list(added.values())
 
 
@@ -113,7 +109,6 @@ def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
 
 
 def _may_move_on_arrival(new: NewTask) -> bool:
-    """Whether the task may change its state in the transaction that inserts it."""
     follows_restore = bool(new.submission.restored_at or new.submission.recovered_id)
     return new.canceled_by is not None or new.has_expired or follows_restore
 
@@ -123,10 +118,7 @@ def _move_on_arrival(
 ) -> None:
     """Makes the state changes that cannot wait until after the commit.
 
-    - A debounced task that was replaced is canceled. One flush counts both tasks, so the new one fits a full queue.
-    - A new task is canceled if a standing cancel covers it, or if its parent's whole tree was canceled.
-    - One that may have run before a restore, and must not run twice, becomes UNKNOWN.
-    - One whose deadline passed in an outbox becomes EXPIRED.
+    One flush counts both a replaced debounced task and its successor, so the new one fits a full queue.
     """
     snapshot.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
     for new in new_tasks:
@@ -146,7 +138,6 @@ def _move_on_arrival(
 
 
 def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
-    """Returns the statements that insert the idempotency records and the tasks."""
     # Sorted by key, so that transactions that write the same keys wait at the first of them and do not deadlock.
     by_key = sorted(rows, key=attrgetter("key"))
     # The ids rise in the same order, because rows that arrive out of order leave the primary key's pages half empty.
@@ -159,7 +150,6 @@ def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
 
 
 def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Sequence[NewTask]) -> list[Query]:
-    """Returns the statements that insert the events, audit entries, links to parents, tags and erasures."""
     tasks = [new.task for new in new_tasks]
     events = [row.event for row in rows]
     entries = [row.audit_entry for row in rows]
@@ -181,7 +171,7 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
     ]
     if tags:
         statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
-    # A periodic job erases a sensitive task's payload once nothing needs it. Its first check is due in a second.
+    # A periodic job erases a sensitive task's payload once nothing needs it.
     erasures = [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]
     if erasures:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
@@ -189,10 +179,6 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], new_tasks: Seq
 
 
 def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References, claimed: set[str]) -> None:
-    """Publishes a hint for each ready task, and counts all tasks in the statistics.
-
-    WORK_ADDED wakes the claim scheduler. A task that this transaction has `claimed` already gets TASK_CHANGED instead.
-    """
     hints = []
     for new in new_tasks:
         if new.task.state is not TaskState.READY or new.canceled_by is not None or new.has_expired:
@@ -302,11 +288,7 @@ def _task_row(tx: Tx, snapshot: Snapshot, new: NewTask, references: References) 
 
 
 def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
-    """Returns the task's origin, which identifies its work even if a restore gives the task another id.
-
-    A child's origin is derived from its parent, and a replay inherits that of its original. Without either, the task
-    gets a new one.
-    """
+    """Derives a child's origin from its parent. A replay inherits its original's, and other tasks get a new one."""
     submission, task, _ = new
     parent = snapshot.parents.get(task.parent_task_id or "")
     if parent is None:
@@ -319,15 +301,11 @@ def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
 
 
 def _tier(principal: Principal, task: TaskView) -> int:
-    """Returns what the claim index sorts by first, lowest first. Under the policy AGED, all tasks have one tier."""
     return 0 if principal.policy is Policy.AGED else -task.priority
 
 
 def _handler_ref(new: NewTask, references: References) -> int:
-    """Returns the integer ID of the task's handler.
-
-    A replay that inherits steps brings another ID: that of the handler's variant for workers that support steps.
-    """
+    """A replay that inherits steps brings the ID of the handler's variant for workers that support steps."""
     return new.submission.handler_ref or references.handlers[new.task.handler, new.task.handler_version]
 
 

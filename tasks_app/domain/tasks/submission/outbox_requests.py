@@ -49,7 +49,7 @@ def read_stored_task(task: JsonNode) -> SubmitRequest:
 
 
 def plan_task_of(task: JsonNode) -> str:
-    """Returns a stored request with its `queue_id` as the `task` in the definition of a schedule (a *plan*)."""
+    """Returns a stored request with its `queue_id` as the `task` in the definition of a plan."""
     members = _members(task)
     # This token marks a task that may have run before a restore. The runs of a new definition are all in the future.
     members.pop("restore_token", None)

@@ -20,8 +20,6 @@ _cache: dict[tuple[str, str, str], int] = {}
 
 
 class References(NamedTuple):
-    """The integers by which task rows refer to their handlers and resource keys."""
-
     handlers: Mapping[Handler, int]
     resource_keys: Mapping[str, int]
 
@@ -57,7 +55,6 @@ def register(namespace_id: str, handlers: Sequence[Handler], resource_keys: Sequ
 
 
 def cached_handler_refs(namespace_id: str, handlers: Iterable[Handler]) -> dict[Handler, int]:
-    """Returns the references that this process has cached, without a query."""
     refs = {handler: _cache.get((namespace_id, *handler)) for handler in handlers}
     return {handler: ref for handler, ref in refs.items() if ref is not None}
 
@@ -91,5 +88,4 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
 
 
 def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Inserts the rows, except those that another request has inserted in the meantime."""
     run_transaction(lambda tx: tx.execute(*tx.dialect.insert_ignore(insert_statement(table, columns, rows))))

@@ -1,8 +1,4 @@
-"""Gives new tasks their places in their sequences, and keeps a submission from passing a refused one.
-
-The tasks with one sequence key run one at a time, in the order of their *places*. The first is the *head*. The others
-are SCHEDULED without a start time, until `ordering/sequences.py` makes them the head.
-"""
+"""Gives new tasks their places in their sequences, and keeps a submission from passing a refused one."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -36,7 +32,6 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
         original = submission.replayed_from
         # The place keeps the task's own start time, because `available_at` may be overwritten below.
         due_at = task.available_at if task.state is TaskState.SCHEDULED else None
-        # A replay takes over the place of its original, if that task still has one.
         took_place_of_original = original is not None and sequences.hand_over(tx, original, task.task_id, due_at)
         if not took_place_of_original:
             sequence.last_position += 1
@@ -51,11 +46,7 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
 
 
 def _may_run(new: NewTask) -> bool:
-    """Whether the task needs a place. One that ends on arrival does not.
-
-    A task that arrives canceled or expired normally ends at once. If it arrives with a fencing token, however, it may
-    have run before a restore. It then becomes UNKNOWN, and needs a place because an operator may retry it.
-    """
+    """A task that ends on arrival needs no place, but a marked one becomes UNKNOWN instead, and may be retried."""
     ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.restored_at
     return not ends_at_once
 
@@ -72,7 +63,6 @@ def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) ->
     insert, params = insert_statement("orbit_sequence", columns, rows)
     # The insert must neither fail on an existing row nor change it, so it sets `head_id` to its stored value.
     keep = tx.dialect.on_conflict("orbit_sequence", ["sequence_id"], {"head_id": "{old}"})
-    # The rows are locked and read after the statements in `after` have run.
     return sequences.lock(tx, ids_by_key.values(), after=[(f"{insert} {keep}", params)])
 
 

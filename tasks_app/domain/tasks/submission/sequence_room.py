@@ -1,10 +1,7 @@
 """Lets the first task of a sequence submit children, even if the tasks that wait behind it have filled the quota.
 
-For example, a queue allows 100 unfinished tasks, and 99 wait behind the first task of a sequence. That task needs a
-child in order to finish. If the child were refused, the task could never finish, and the queue would stay full.
-
-So if a submission descends from the first task, `admission.py` does not count the waiting tasks against it. Their
-number is the submission's *room*.
+Otherwise a task that needs a child could never finish, and the queue would stay full. So the waiting tasks do not count
+against a submission that descends from the first task. Their number is the submission's *room*.
 """
 
 from typing import NamedTuple
@@ -15,8 +12,7 @@ from tasks_app.domain.tasks.submission.values import Submission
 from tasks_app.models import Task
 from tasks_app.states import UNFINISHED, TaskState
 
-# The states of a task that may still need its children to finish. FAILED is one of them: an operator recovers from a
-# failed child by replaying the child, and then the parent. The child's replay is a new submission, and needs room too.
+# FAILED is included because an operator replays a failed child before its parent, and that replay needs room too.
 _MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}
 
 
@@ -36,7 +32,6 @@ class SequenceRoom:
 
     def of(self, submission: Submission) -> Room:
         """Returns the room for a submission. Runs no statement unless it is a child or the replay of one."""
-        # A replay names no parent in its request. `replayed_parent_id` is the parent of the task that it replays.
         parent_id = submission.request.parent_task_id or submission.replayed_parent_id
         if parent_id is None:
             return Room(in_queue=0, in_application=0)
@@ -47,7 +42,6 @@ class SequenceRoom:
         return Room(in_queue, sum(count for _, count in counts))
 
     def _count_behind_ancestors(self, parent_id: str) -> list[tuple[str, int]]:
-        """Returns the counts of `_count` for the sequences of a parent and of its ancestors, in one list."""
         counts: list[tuple[str, int]] = []
         for sequence in _sequences_of(parent_id):
             counts += self._count(sequence)

@@ -1,13 +1,8 @@
 """Accepts submitted tasks.
 
-Every task is created here, whether it comes from a submit, a batch, a replay or a plan (a recurring schedule). Each
-submission has an idempotency key, and one of these outcomes:
-
-- New: the task is inserted. The caller gets its receipt only after the commit.
-- Duplicate: the key is known, with the same content. The caller gets the receipt of the earlier task.
-- Joined: an unfinished task has the same unique key. The caller gets its receipt, and so does every repeat.
-- Refused: the submission breaks one of the rules in `admission.py`. Nothing is written for it.
-- Unavailable: the database connection was lost during the commit, so the task may or may not exist.
+Every task is created here, whether it comes from a submit, a batch, a replay or a plan. The caller gets a receipt only
+after the commit. Nothing is written for a refused submission. `Unavailable` means that the connection was lost during
+the commit, so the task may or may not exist.
 """
 
 from collections.abc import Sequence
@@ -31,7 +26,7 @@ __all__ = ["Accepted", "IfHeld", "Outcome", "Receipt", "Submission", "accept", "
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
-    """Accepts one task for an authenticated caller (the `principal`). Raises the error if it is not accepted."""
+    """Accepts one task. Raises the error if it is not accepted."""
     (outcome,) = accept_some(principal, [submission])
     if isinstance(outcome, OrbitError):
         raise outcome
@@ -46,13 +41,12 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     single submission.
     """
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
-    # If a worker on this server is waiting for these tasks, the same transaction also claims for it.
     with closing(ImmediateClaim()) as claim:
         try:
             outcomes = _accept_with_retries(principal, candidates, claim)
         except CommitOutcomeUnknown:
             outcomes = _resolve_unknown_commit(principal, candidates)
-            claim.resolve_unknown_commit()  # If the claim was committed, its worker gets the offers now.
+            claim.resolve_unknown_commit()
     if _any_accepted(outcomes):
         crash_points.point("accept.committed")
     _record_metrics(outcomes)
@@ -62,10 +56,8 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
 def _accept_in(
     tx: Tx, principal: Principal, candidates: Sequence[Candidate], claim: ImmediateClaim | None
 ) -> list[Outcome]:
-    """The transaction: reads the idempotency keys and quotas, decides on each candidate, and inserts the new tasks."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
     outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
-    # This writes what `admit` has noted: the unique keys that were taken, and the records of joined submissions.
     snapshot.unique_keys.store(tx, principal.namespace_id, principal.policy)
     if new_tasks:
         inserts.write_tasks(tx, snapshot, new_tasks, claim)
@@ -77,7 +69,6 @@ def _accept_in(
 
 
 def _merging_calls(snapshot: admission.Snapshot) -> list[MergingCall]:
-    """Returns the admitted calls that have replaced a debounced task or joined a unique one."""
     joining = [
         MergingCall(receipt.task_id, receipt.task_id, reference_of(key), submission.request.tags)
         for key, (submission, receipt) in snapshot.unique_keys.joined.items()
@@ -94,9 +85,9 @@ def _accept_with_retries(
         try:
             # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
-        except KeyTaken:  # A concurrent request has committed the same idempotency key or debounce key first.
+        except KeyTaken:
             continue
-        except ClaimFailed:  # The claim for a waiting worker failed. The next try accepts the tasks without it.
+        except ClaimFailed:  # The next try accepts the tasks without the claim.
             continue
         except registry.Unregistered as missing:  # This is the first use of a handler or resource key.
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)

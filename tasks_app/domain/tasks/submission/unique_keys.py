@@ -1,14 +1,11 @@
 """Keeps at most one unfinished task for each queue, handler and unique key (docs/internals/decisions/unique-keys.md).
 
-Each key has a row, which names the newest task with that key. `lock_unique_keys` locks the rows and reads those tasks.
-The tasks need no lock, because a task that has ended never becomes unfinished again. `admission.py` then asks
-`UniqueKeys` about each submission, and `store` writes what has changed. If an unfinished task holds the key, the
-submission *joins* that task: it gets the task's receipt, and adds no task.
+Each key has a row, which names the newest task with that key. Only the rows need a lock, because a task that has ended
+never becomes unfinished again.
 
 A task that is UNKNOWN, is being canceled, or is only waiting to be marked as expired, holds no key, because a call that
-joined it might not run. But if such a task is still running (*stopping*), the next task with its key must wait until it
-ends. Such a task therefore *borrows* the key from the next one. So does the replay of a failed task that halts its
-sequence. A second row, the *loan*, names the borrower (`ordering/borrowed_keys.py`).
+joined it might not run. But while it may still be running, the next task must wait, so it *borrows* the key from that
+one (`ordering/borrowed_keys.py`).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -131,7 +128,6 @@ class UniqueKeys:
             tx.script(statements)
 
     def _inserts_for_joined(self, tx: Tx, namespace_id: str, policy: Policy) -> list[Query]:
-        """Returns the inserts that link the idempotency key and the reference of each joined submission to its task."""
         statements: list[Query] = []
         records, calls = [], []
         for key, (submission, receipt) in sorted(self.joined.items()):
@@ -239,7 +235,6 @@ def _read_tasks(tx: Tx, task_ids: Collection[str], borrower_ids: Collection[str 
 
 
 def _key_id(request: SubmitRequest) -> str | None:
-    """Returns the id of the row for the request's unique key, or None if the request takes no key."""
     if request.unique_key is None:
         return None
     return borrowed_keys.key_id(request.queue_id, request.handler, request.unique_key)

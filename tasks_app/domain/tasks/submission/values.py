@@ -19,7 +19,7 @@ from tasks_app.states import Action
 class IfHeld(Enum):
     """What a submission does if an unfinished task holds its unique key."""
 
-    JOIN = auto()  # It adds no task, and gets the receipt of the task that holds the key.
+    JOIN = auto()
     REFUSE = auto()
     # It adds its task and takes the key. This is for a task that had the key before a restore erased that task.
     TAKE_OVER = auto()
@@ -27,7 +27,7 @@ class IfHeld(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A request to accept one task. `operation` and `key` identify it, and `digest` is the hash of its content.
+    """A request to accept one task. `operation` and `key` identify it.
 
     Submissions can share a transaction only if they have the same `operation`, and none has a `before_insert` hook.
     """
@@ -43,8 +43,8 @@ class Submission:
     replayed_tags: tuple[str, ...] = ()
     replayed_from: str | None = None  # for a replay: the ID of the original task
     replayed_parent_id: str | None = None  # for a replay: the original's parent
-    origin: str | None = None  # for a replay: the original's origin, which identifies its work apart from its ID
-    plan_id: str | None = None  # the recurring schedule that submits the task, if any
+    origin: str | None = None  # for a replay: the original's origin
+    plan_id: str | None = None
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
     position: Position | None = None  # in that outbox; it decides between debounced calls
@@ -59,9 +59,7 @@ class Submission:
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # Its delay and deadline count from acceptance, despite `enqueued_at`.
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
-    # Admission does not count the tasks that wait in the sequences of the new task's ancestors. It sets this flag if
-    # the task fits its quota only for that reason, so that the update of the counters does not refuse it.
-    uses_sequence_room: bool = False
+    uses_sequence_room: bool = False  # It fits its quota only with that room (`sequence_room.py`).
     # Set in a batch if an earlier item of its sequence was refused. Unless it is a duplicate, it gets this error.
     held_back: OrbitError | None = None
 
@@ -97,7 +95,7 @@ class Accepted:
     receipt: Receipt
     task: TaskView | None
     canceled_by: Order | None = None  # the standing cancel, or the cancel of its parent's tree, that covers the task
-    has_joined: bool = False  # the idempotency key is new, and the receipt is that of the unique key's holder
+    has_joined: bool = False
     after_insert: Callable[[Tx, TaskView], None] | None = None  # replaces the submission's hook of that name
 
 
@@ -119,7 +117,7 @@ class NewTask(NamedTuple):
 
     submission: Submission
     task: TaskView
-    canceled_by: Order | None = None  # If set, the task is canceled as soon as it is inserted.
+    canceled_by: Order | None = None
 
     @property
     def has_expired(self) -> bool:

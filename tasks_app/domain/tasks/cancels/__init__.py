@@ -1,1 +1,4 @@
-"""The building blocks of every cancel. `controls/` and `workflows/trees.py` combine them into operations."""
+"""The building blocks of every cancel. `controls/` and `workflows/trees.py` combine them into operations.
+
+A standing cancel is called an `Order` here.
+"""

@@ -2,8 +2,6 @@
 
 The work of an UNKNOWN task may have been done, so its cancel is only recorded. It ends the task if the task would
 otherwise run again (`unknown/reconciliation.py`).
-
-Callers decide which tasks to cancel, and in which order. Descendants are left to `workflows/trees.py`.
 """
 
 from typing import Any, Final
@@ -34,7 +32,6 @@ def require_cancelable(row: TaskRow, revision: int | None) -> None:
 
 
 def was_requested(row: TaskRow) -> bool:
-    """Whether the task is running or UNKNOWN, and its cancel has been recorded."""
     return row.state in UNFINISHED and row.cancel_requested_at is not None
 
 
@@ -51,7 +48,6 @@ def add_cancel(
     if row.state is TaskState.UNKNOWN:
         inquiry_rows.ask_again(ledger.tx, row)
     if row.state in (TaskState.RUNNING, TaskState.UNKNOWN):
-        # `notify_holder` tells the worker session that has the task, if there is one, after the commit.
         ledger.notify_holder(row, HintKind.CANCEL_REQUESTED, "REQUESTED")
         if request_data:
             data = (data or {}) | request_data

@@ -1,7 +1,7 @@
 """Records the calls that share a debounced or unique task, so that a cancel of one leaves the task to the others.
 
-Submissions call `record` when a call replaces or joins a task. A cancel that reaches only some calls of such a *merge*
-calls `withdraw`, and ends the task only if no call is left. See docs/internals/decisions/cancels.md.
+A cancel that reaches only some calls of a merge withdraws those, and ends the task only if no call is left
+(docs/internals/decisions/cancels.md).
 """
 
 from collections.abc import Collection, Sequence
@@ -99,7 +99,6 @@ def lock_unique_keys_of(task_ids: Collection[str]) -> None:
 
 
 def merge_ids(task_ids: Collection[str]) -> dict[str, str]:
-    """Returns the merge of each task that is part of one."""
     found: dict[str, str] = {}
     for batch in in_batches(list(task_ids)):
         found.update(MergedCall.objects.filter(call_id__in=batch).values_list("call_id", "merge_id"))
@@ -124,7 +123,6 @@ def withdraw(merge_id: str, task_id: str, calls: Calls) -> bool:
 
 
 def shared_tasks(merge_ids: Collection[str]) -> dict[str, SharedTask]:
-    """Returns the task of each merge."""
     is_wanted = Exists(MergedCall.objects.filter(merge_id=OuterRef("pk"), is_withdrawn=False))
     shared: dict[str, SharedTask] = {}
     for batch in in_batches(list(merge_ids)):

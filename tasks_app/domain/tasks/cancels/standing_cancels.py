@@ -1,8 +1,7 @@
 """Applies a bulk cancel to the tasks that were enqueued before it, but reach Orbit after it.
 
-Orbit cannot search a project's outbox. It stores the filter instead, as a *standing cancel*, and relays say when each
-task was enqueued. `submission/` accepts and cancels a matching task in one transaction, so the task has a result and
-its idempotency key is taken.
+Orbit cannot search a project's outbox, so it stores the filter, and relays say when each task was enqueued. A matching
+task is accepted and canceled in one transaction, so that it has a result and its idempotency key is taken.
 """
 
 import json
@@ -49,7 +48,6 @@ class Criteria(NamedTuple):
         )
 
     def encode(self) -> str:
-        """Returns the criteria as JSON for the database."""
         return json.dumps(self._asdict())
 
     @classmethod
@@ -70,7 +68,6 @@ class Order(NamedTuple):
         return cls(enqueued_before, Criteria.decode(criteria), Actor(ActorKind(actor_kind), actor), reason)
 
     def covers(self, task: TaskView, enqueued_at: int) -> bool:
-        """Whether this standing cancel applies to an arriving task that was written to an outbox at `enqueued_at`."""
         criteria = self.criteria
         is_in_period = (criteria.enqueued_from or 0) <= enqueued_at < self.enqueued_before
         has_wanted_state = criteria.states is None or task.state in criteria.states
@@ -110,10 +107,7 @@ def query(namespace_id: str, enqueued_at: int) -> Query:
 
 
 def exists(namespace_id: str, enqueued_at: int | None) -> Query:
-    """Returns an SQL expression for whether `query` finds an order.
-
-    `enqueued_at` is None for a task that was not in an outbox, to which no order applies.
-    """
+    """Returns an SQL expression for whether `query` finds an order. None applies to a task that was in no outbox."""
     if enqueued_at is None:
         return "FALSE", ()
     sql, params = query(namespace_id, enqueued_at)

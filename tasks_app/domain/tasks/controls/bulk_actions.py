@@ -1,7 +1,6 @@
 """Applies a verb to a selection of tasks: the runner of every bulk action of the API and the admin site.
 
-A verb says which tasks it applies to, and changes one transaction's worth of them. Every verb is idempotent, so a
-caller that was interrupted repeats the tasks that have no result. Callers differ only in where they keep their place.
+Every verb is idempotent, so a caller that was interrupted repeats the tasks that have no result.
 """
 
 from abc import ABC, abstractmethod
@@ -74,8 +73,7 @@ class Verb(ABC):
 def run(principal: Principal, verb: Verb, selection: Selection, *, is_over: IsOver) -> Report:
     """Applies the verb to the tasks in their order, until `is_over()` or a failure. It always makes some progress.
 
-    A refusal is the result of its task, and the run continues. Nothing is raised, because that would hide what has been
-    committed.
+    A refusal is the result of its task. Nothing is raised, because that would hide what has been committed.
     """
     report = Report()
     for task_ids in in_batches(list(selection), TRANSACTION_TASKS_MAX if verb.SHARES_TRANSACTIONS else 1):
@@ -140,8 +138,6 @@ class Replay(Verb):
 
 @dataclass(frozen=True, slots=True)
 class RunNow(Verb):
-    """Makes delayed and retrying tasks due."""
-
     STATES = frozenset({TaskState.SCHEDULED})
     ELIGIBLE = run_now.CAN_RUN_EARLY
     SHARES_TRANSACTIONS = True
@@ -155,8 +151,6 @@ class RunNow(Verb):
 
 @dataclass(frozen=True, slots=True)
 class Dismiss(Verb):
-    """Takes the tasks out of the dead letters."""
-
     STATES = frozenset({TaskState.FAILED})
     ELIGIBLE = Q(attention="DEAD")
 
@@ -171,8 +165,6 @@ class Dismiss(Verb):
 
 @dataclass(frozen=True, slots=True)
 class Reconcile(Verb):
-    """Resolves UNKNOWN tasks with one decision."""
-
     STATES = frozenset({TaskState.UNKNOWN})
 
     actor: Actor
@@ -188,7 +180,6 @@ class Reconcile(Verb):
 
 
 def _revisions(batch: Selection) -> dict[str, int]:
-    """Returns the selection of a verb that needs every task's revision."""
     revisions = {task_id: revision for task_id, revision in batch.items() if revision is not None}
     assert len(revisions) == len(batch)
     return revisions

@@ -1,11 +1,8 @@
 """Cancels the tasks that match a filter, page by page, for the HTTP API. Every function here is safe to repeat.
 
-Canceling one task can let another one start: for example, a running task frees a permit. A task that is about to be
-canceled could then run. So a cancel makes two passes over the matches (docs/internals/decisions/cancels.md). The first
-*defers* the tasks whose end would let another start, and the second cancels those.
-
-Each request handles one page, and stops early once `is_over()` says that its time has run out. The client's cursor has
-a `Position`, which says where in which pass to continue. `bulk_actions.py` cancels the tasks of a page.
+Canceling one task can let another start that is about to be canceled. So a cancel makes two passes over the matches
+(docs/internals/decisions/cancels.md). The first *defers* the tasks whose end would let another start, and the second
+cancels those.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -34,8 +31,7 @@ from tasks_app.states import EventType, TaskState
 
 PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
-# The first pass reports no result for these tasks, because the second finds them again. UNFINISHED means that the time
-# ran out.
+# The first pass reports no result for these tasks, because the second finds them again.
 _LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED)
 # The events with which a task stops running without having been canceled.
 _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
@@ -79,7 +75,6 @@ def _continue_passes(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
     began_at = database_now_us()
-    # The second pass is final, which means that it defers nothing.
     cancel = replace(cancel, is_final=start.is_second_pass)
     done, rest = _cancel_next(principal, _cancelable(wanted), cancel, start, is_over)
     if start.is_second_pass:
@@ -113,8 +108,7 @@ def _position_after_first_pass_page(
 ) -> Position | None:
     """Returns where to continue after a page of the first pass: in that pass, in the second, or nowhere (None).
 
-    The page began at the position `start` and the time `began_at`. `rest` is None if it was the last of its pass.
-    The second pass begins at the first page that needs it.
+    The second pass begins at the first page that needs it. `rest` is None if this page was the last of its pass.
     """
     if start.deferred_since is None:
         deferred_since = began_at if needs_second_pass else None
@@ -132,10 +126,7 @@ def _position_after_first_pass_page(
 def _cancel_next(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
-    """Continues one pass for a page, or until `is_over()`. It always makes some progress.
-
-    Returns the results, and the position to continue from, which is None at the end of the pass.
-    """
+    """Continues one pass for a page, or until `is_over()`. It always makes some progress."""
     task_ids, after = task_lists.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
     # A resumable cancel ends a task after its descendants, so that the filter finds it again after a crash.
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
@@ -145,7 +136,7 @@ def _cancel_next(
         spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
     done = _cancel(principal, [task_id for task_id in task_ids if task_id not in spared], cancel, is_over)
     done.outcomes |= dict.fromkeys(spared, Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED)
-    handled = done.leading(task_ids)  # the tasks before the first one that is unfinished or was not reached
+    handled = done.leading(task_ids)
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:
@@ -213,7 +204,6 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
             and wanted.parent_task_id in (None, task.parent_task_id)
         ]
         spared = caused_by_cancel([principal.namespace_id], criteria, selected)
-        # `spares_root` cancels only the descendants.
         orphaning = [task_id for task_id in selected if task_id not in spared]
         done.update(_cancel(principal, orphaning, replace(cancel, spares_root=True)))
     return Cancellations(descendants=done.descendants, refused=done.refused)
@@ -233,7 +223,6 @@ def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, 
 
 
 def _criteria(principal: Principal, wanted: TaskFilter) -> standing_cancels.Criteria:
-    """Returns the filter in the form that can be checked against a single task, limited to the principal's queues."""
     scope = None if principal.queue_scope is None else sorted(principal.queue_scope)
     return standing_cancels.Criteria(
         queue_ids=scope if wanted.queue_id is None else [wanted.queue_id],
@@ -248,5 +237,4 @@ def _criteria(principal: Principal, wanted: TaskFilter) -> standing_cancels.Crit
 
 
 def _cancelable(wanted: TaskFilter) -> TaskFilter:
-    """Returns the filter, limited to the cancelable states if it names no states."""
     return replace(wanted, states=wanted.states or sorted(CANCELABLE))

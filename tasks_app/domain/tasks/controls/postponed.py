@@ -1,8 +1,7 @@
 """Shortens the waits of a handler's postponed tasks, for `POST /v1/tasks:advance`.
 
-A task is *postponed* if a worker has made it wait although the task did not ask to, for example to keep a rate limit.
-If the worker can run such tasks sooner than it expected, it asks Orbit to make the first few due earlier. The cost of
-that request does not grow with the number of postponed tasks.
+A worker *postpones* a task, for example to keep a rate limit. If it can run such tasks sooner than it expected, it has
+the first few made due earlier. The cost of that does not grow with the number of postponed tasks.
 """
 
 from collections.abc import Collection
@@ -36,7 +35,6 @@ def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, d
     """
     for queue_id in queue_ids:
         principal.require_queue(queue_id)
-    # The offsets are the times from now at which the first task, the second and so on should be due.
     offsets = range(delay_ms * US_PER_MS, HORIZON_US, max(1, interval_ms * US_PER_MS))[:TASKS_MAX]
     queues = Queue.objects.filter(namespace_id=principal.namespace_id, pk__in=queue_ids, paused=False)
     handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=handler)
@@ -54,11 +52,7 @@ def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, d
 
 
 def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
-    """Returns a handler's first postponed tasks in a queue.
-
-    For a task that asked to wait, `orbit_wait.until` is the end of the wait, which lies ahead. For a postponed task, it
-    is the time at which the task was originally due. The query therefore selects the tasks whose `until` has passed.
-    """
+    """Recognizes postponed tasks by an `orbit_wait.until` that has passed, which is when they were originally due."""
     task_rows = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"
         " WHERE t.queue_id = %s AND t.state = 'SCHEDULED' AND t.lane = %s AND t.handler_ref = %s"

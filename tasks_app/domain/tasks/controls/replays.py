@@ -1,7 +1,7 @@
 """Replays and dismisses tasks that ended without success.
 
-A replay submits a new task. In the same transaction, the original (the *source*) gets `replayed_as` and is removed from
-the dead letters. The original's row is locked first, so a task can be replayed only once.
+A replay is submitted in the transaction that locks its original and sets `replayed_as`, so a task is replayed only
+once.
 """
 
 import hashlib
@@ -111,7 +111,6 @@ def replay(
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
 
     def inherit(tx: Tx, task: TaskView) -> None:
-        """Gives the new task the original's steps, signals, children and parent."""
         if steps:
             is_corrected = source.is_corrected or edits != NO_EDITS or has_entered_result(source_id)
             continued = {"first_task_id": source.first_task_id or source_id, "is_corrected": is_corrected or None}
@@ -123,7 +122,6 @@ def replay(
     def mark_source(tx: Tx, task: TaskView) -> None:
         _mark_replayed(tx, principal, source, task, revision, author, reason, audit_data)
 
-    # `accept` calls `before_insert` and `after_insert` in its transaction.
     submission = Submission(
         key=key,
         request=request,
@@ -140,8 +138,8 @@ def replay(
         before_insert=mark_source,
         after_insert=inherit,
         handler_ref=handler_ref,
-        restored_at=restored.mark_of_replay(source),  # 0, unless the work may have been done before a restore
-        if_held=IfHeld.REFUSE,  # if another task has the unique key
+        restored_at=restored.mark_of_replay(source),
+        if_held=IfHeld.REFUSE,
         resumes_sequence=sequences.halts(source),
     )
     try:
@@ -153,7 +151,6 @@ def replay(
 def _replay_digest(
     source_id: str, priority: int | None, delay_ms: int | None, edits: Edits, *, keeps_steps: bool
 ) -> bytes:
-    """Returns the digest by which a repeated idempotency key is compared with its first request."""
     content: dict[str, Any] = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
     if not keeps_steps:
         content["steps"] = False
@@ -163,7 +160,6 @@ def _replay_digest(
 
 
 def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: str | None) -> SubmitRequest:
-    """Returns the request that submits a copy of the task. A `payload` of None keeps the original's."""
     retry = NEVER
     mode = mode_of(task.retry_mode, task.retry_on_request)
     if mode != RetryMode.NEVER:
@@ -199,7 +195,6 @@ def _expires_in_ms(task: Task) -> int | None:
 
 
 def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
-    """Locks a task and its parent, if it has one. Returns the rows by task ID."""
     parent_ids = Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)
     return lock(tx, [task_id, *parent_ids])
 
@@ -216,8 +211,7 @@ def _mark_replayed(
 ) -> None:
     """Locks the original, checks that it may be replayed, and records `task` as its replay.
 
-    `source` is the original as it was read without a lock, before its steps were read.
-    `row` is its locked, current row.
+    `source` was read without a lock, before its steps were read.
     """
     family = _lock_with_parent(tx, source.task_id)
     row = family.get(source.task_id)

@@ -52,10 +52,7 @@ def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | 
 def run_many_now(
     principal: Principal, revisions: Mapping[str, int], *, reason: str | None, actor: Actor
 ) -> dict[str, OrbitError | None]:
-    """Makes the tasks due in one transaction. `revisions` has the revision that each must have, by task ID.
-
-    Returns, by task ID, why the task was refused, or None if it was not.
-    """
+    """Makes the tasks due in one transaction. Returns each task's refusal, or None."""
 
     def run(tx: Tx) -> dict[str, OrbitError | None]:
         refusals: dict[str, OrbitError | None] = dict.fromkeys(revisions)
@@ -73,18 +70,16 @@ def run_many_now(
 
 
 def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | None, actor: Actor) -> None:
-    """Makes a locked task due with the ledger's next flush. Raises FailedPrecondition and RevisionConflict."""
     now_us = ledger.tx.now_us
     if row.state not in NOT_STARTED:
         message = f"only a delayed or retrying task can be run now; this one is {row.state.value}"
         raise rows.wrong_state(row, "cannot be run now", message)
-    if sequences.is_behind(row):  # An earlier task of its sequence must end first.
+    if sequences.is_behind(row):
         raise rows.wrong_state(row, "cannot be run now", sequences.BEHIND_MESSAGE)
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
-    # `wait` is set if the last attempt ended by suspending the task. Such a wait cannot be cut short. If its own end
-    # has passed, the task is SCHEDULED only because its worker has postponed it or Orbit slows its restarts.
+    # A wait cannot be cut short. If its own end has passed, the task is only postponed or throttled.
     wait = waits.current(row) if row.attempts else None
     if wait is not None:
         is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us
@@ -121,7 +116,6 @@ def select_page(
         tag=criteria.tag,
         created_to=as_of + 1,  # The bound is exclusive.
     )
-    # A task that waits for a retry is in the lane BACK_OFF.
     has_wanted_wait = "(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s"
     conditions: list[Query] = [
         (has_wanted_wait, [Lane.BACK_OFF.value]),

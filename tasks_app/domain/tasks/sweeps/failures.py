@@ -18,7 +18,6 @@ Part = Sequence[DueTask]
 def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: BatchSelector) -> int:
     """Calls `sweep` for the batch, or for its parts, and adds up the results. Raises only errors that no row caused."""
     changed = 0
-    # The first part has the tasks without earlier failures. The others follow, with one part for each application.
     parts: list[Part] = [*selector.split_off_earlier_failures(due)]
     while parts:
         part = parts.pop(0)

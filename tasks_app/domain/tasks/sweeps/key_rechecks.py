@@ -1,11 +1,4 @@
-"""Rechecks the resource keys whose free permit could not be passed on, because the waiting task's row was locked.
-
-When a key has a free permit, one of its waiting tasks must be made claimable. A transaction that cannot lock that
-task does not wait for it, but sets the key's `recheck_at`.
-
-Every server periodically rechecks the keys whose `recheck_at` has passed. Each key has its own transaction, and a key
-that fails is skipped for a while.
-"""
+"""Rechecks the resource keys whose free permit could not be passed on, because the waiting task's row was locked."""
 
 from functools import partial
 
@@ -20,7 +13,7 @@ _failing_keys: FailureBackoff[int] = FailureBackoff("resource_key")
 
 
 def recheck_resource_keys() -> int:
-    """Rechecks one batch of the keys that are due, and returns how many."""
+    """Rechecks one batch of the keys that are due, and returns how many. One that fails is skipped for a while."""
     skipped = _failing_keys.skipped()
     with reading() as tx:
         # This one statement both reads the clock and tells whether any `recheck_at` has passed.

@@ -1,10 +1,9 @@
 """Selects the tasks that a sweep processes next.
 
-A task's generated column `wake_at` says when its next change of state is due. An index on it lists the due tasks by
-application. The applications share each batch equally, so that no task waits behind another tenant's backlog.
+The applications share each batch equally, so that no task waits behind another tenant's backlog.
 
 The oldest tasks come first, so a few that cannot be swept would fill every batch. The selector therefore skips, for a
-while, the *busy* tasks, which another transaction had locked, and the tasks and applications whose sweep has failed.
+while, the busy tasks, and the tasks and applications whose sweep has failed.
 """
 
 import time
@@ -88,36 +87,29 @@ class BatchSelector:
         return [healthy, *failed] if healthy else failed
 
     def skip_busy_tasks(self, tasks: Iterable[DueTask]) -> None:
-        """Leaves these tasks out of the next batches, because another transaction has locked them."""
         self._locked.update(dict.fromkeys(tasks, time.monotonic() + LOCKED_SECONDS))
 
     def stop_skipping_busy_tasks(self) -> None:
-        """Includes the tasks that were found locked in the next batch again."""
         self._locked.clear()
 
     def record_failed_task(self, task: DueTask, error: Exception) -> None:
-        """Reports the error and skips the task for a while."""
         self._failing_tasks.failed(task, error, application=_name_of(task.application_id), task_id=task.task_id)
 
     def record_locked_application(self, application_id: str, error: Exception) -> None:
-        """Reports the lock error and skips all tasks of the application for a while."""
         self._failing_applications.failed(application_id, error, application=_name_of(application_id))
 
     def record_success(self, tasks: Iterable[DueTask]) -> None:
-        """Clears the earlier failures of these tasks and of their applications."""
         for task in tasks:
             self._failing_tasks.succeeded(task)
             self._failing_applications.succeeded(task.application_id)
 
     def _tasks_to_skip(self) -> set[DueTask]:
-        """Returns the tasks that failed or were found locked recently."""
         # The sweep clears the busy tasks when nothing else is due. One tenant's backlog could put that off forever, so
         # they also expire by time.
         self._locked = {task: until for task, until in self._locked.items() if until > time.monotonic()}
         return self._failing_tasks.skipped() | self._locked.keys()
 
     def _next_applications(self, waiting: Sequence[str]) -> list[str]:
-        """Returns the next applications to serve, round robin in the order of their ids."""
         if len(waiting) <= APPLICATIONS_PER_BATCH:
             return list(waiting)
         start = bisect_right(waiting, self.last)
@@ -139,8 +131,6 @@ class BatchSelector:
 
 
 def _read_due(tx: Tx, limits: Mapping[str, int]) -> list[DueTask]:
-    """Reads the oldest due tasks of each application, up to its limit, in one query and without locks."""
-    # `after_bookmark` adds a lower bound on `wake_at` if there are dead rows to skip.
     select_one = (
         f"SELECT application_id, task_id FROM orbit_task{tx.dialect.force_index('task_to_wake')}"
         f" WHERE application_id = %s AND wake_at <= %s{after_bookmark()} ORDER BY wake_at LIMIT %s"
@@ -151,7 +141,6 @@ def _read_due(tx: Tx, limits: Mapping[str, int]) -> list[DueTask]:
 
 
 def _within_shares(tasks: Sequence[DueTask], shares: Mapping[str, int]) -> list[DueTask]:
-    """Keeps the first tasks of each application, up to its share."""
     share_left = Counter(shares)
     batch = []
     for task in tasks:
@@ -162,7 +151,6 @@ def _within_shares(tasks: Sequence[DueTask], shares: Mapping[str, int]) -> list[
 
 
 def _share_max(application_id: str, load: Load) -> int:
-    """Returns the most rows that an application may have in one batch under the server's current load."""
     if application_id in load.flooding:
         return FLOODING_SHARE_MAX
     return OVERLOAD_SHARE_MAX if load.is_heavy else BATCH

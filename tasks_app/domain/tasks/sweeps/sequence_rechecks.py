@@ -1,9 +1,6 @@
-"""Advances the sequences that could not advance when their previous task ended. Every server does this periodically.
+"""Advances the sequences that could not advance when their head ended.
 
-The *head* is the first task of a sequence. The transaction that ends a head normally wakes the next task.
-A recheck is needed in two cases:
-- The next task was locked at that moment.
-- The head ended while its code was still running. It keeps its place until its worker stops reporting that code.
+Either the next task was locked at that moment, or the head's code was still running, so that it kept its place.
 """
 
 from functools import partial
@@ -22,7 +19,6 @@ _failing: FailureBackoff[str] = FailureBackoff("sequence")
 
 def recheck_sequences() -> int:
     """Rechecks one batch of the sequences that are due, and returns how many. One that fails is skipped for a while."""
-    # This process sets `recheck_expected` when it requests a recheck, so that its next poll reports work for this job.
     recheck_expected.clear()
     with reading() as tx:
         if not tx.has_due("orbit_sequence", "recheck_at"):
@@ -42,15 +38,12 @@ def recheck_sequences() -> int:
 
 def _recheck(tx: Tx, sequence_id: str) -> None:
     """Removes the places that their tasks no longer need. The ledger's flush then wakes the sequence's head."""
-    # A task keeps its place while it is unfinished, or is a dead letter that halts the sequence.
     abandoned = tx.rows(
         "SELECT p.task_id FROM (SELECT task_id FROM orbit_sequence_place WHERE sequence_id = %s ORDER BY position"
         f" LIMIT {_PLACES_CHECKED}) p LEFT JOIN orbit_task t ON t.task_id = p.task_id WHERE NOT {KEEPS_PLACE_SQL}",
         [sequence_id],
     )
     ledger = Ledger(tx)
-    # These four lines tell the flush what to do: look for the sequence's head again, treat its `recheck_at` as served,
-    # and remove the abandoned places, whose tasks it needs locked.
     ledger.sequences.sequence_ids.add(sequence_id)
     ledger.sequences.rechecked.add(sequence_id)
     ledger.sequences.leaving.update(task_id for (task_id,) in abandoned)

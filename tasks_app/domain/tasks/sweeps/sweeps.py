@@ -23,7 +23,7 @@ from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import NOT_STARTED, EventType, TaskState
 
-_selector = BatchSelector()  # remembers which tenant is next, and which tasks to skip for now
+_selector = BatchSelector()
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +36,11 @@ class Swept:
 
 
 def sweep_due(load: Load = UNLOADED) -> Swept:
-    """Processes one batch of tasks whose `wake_at` has passed: the time at which their next transition is due."""
+    """Processes one batch of tasks whose `wake_at` has passed."""
     due, more = _selector.next_batch(load)
     if due:
         crash_points.point("sweep.read")
-    changed = run_isolating_failures(_sweep_batch, due, _selector)  # A task that fails does not stop the others.
+    changed = run_isolating_failures(_sweep_batch, due, _selector)
     if not more:
         _selector.stop_skipping_busy_tasks()  # Nothing else is due, so the next sweep can return to them.
     return Swept(len(due), changed, more)
@@ -60,15 +60,12 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 
     def run(tx: Tx) -> tuple[int, list[DueTask]]:
         rows = lock(tx, [task.task_id for task in due], skip_locked=True)
-        busy = [task for task in due if task.task_id not in rows]  # Another transaction has locked these.
+        busy = [task for task in due if task.task_id not in rows]
 
-        ledger = Ledger(tx)  # Collects the state changes, and writes them all in `flush`.
-        declarations = Declarations(tx, rows.values())  # which running attempts are atomic or can be reconciled
+        ledger = Ledger(tx)
+        declarations = Declarations(tx, rows.values())
         first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
-        # These tasks must not start yet, because a canceled task with the same unique key is still running.
         waiting = stopping.with_key_of_stopping_task(tx, first_starts)
-        # A due task is held back if a worker has postponed it, or if it keeps restarting without progress and so is
-        # throttled. `due_since` has the time at which each such task first became due, by ID.
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for row in rows.values():
@@ -94,26 +91,24 @@ def _apply_due_transition(
     """
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
-        # `notify_holder` tells the worker that has reserved or is running the task, if there is one.
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         _wake_scheduled(ledger, row, due_since, must_wait=must_wait)
-    elif row.yield_has_ended(now):  # A READY task was hidden from claims for a while, for example by a yield.
+    elif row.yield_has_ended(now):
         ledger.requeue_yielded(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
         ledger.move(row, TaskState.READY)
     elif row.state is TaskState.RUNNING and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
-        expire_lease(ledger, row, declarations)  # The task is retried, fails or becomes UNKNOWN.
+        expire_lease(ledger, row, declarations)
     else:
         return False
     return True
 
 
 def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, *, must_wait: bool) -> None:
-    """Makes a due task READY, unless it may have run before a restore or must wait for its unique key."""
     if restored.must_not_start(row):
         restored.make_unknown(ledger, row)
     elif must_wait:

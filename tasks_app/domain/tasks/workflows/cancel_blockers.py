@@ -1,8 +1,6 @@
-"""Finds the tasks that a large cancel must end last, because their end would let another of its tasks start.
+"""Finds the blockers, which a large cancel must end last.
 
-These *blockers* are running tasks, tasks that have a resource key's permit, and tasks with followers in a sequence. A
-large cancel takes many transactions, and must not start a task that it has yet to reach. So `trees.py` makes two passes
-over the tasks: the first cancels all but the blockers, and the second cancels the blockers.
+They are running tasks, tasks that have a resource key's permit, and tasks with followers (later tasks) in a sequence.
 """
 
 from collections.abc import Collection, Sequence
@@ -31,19 +29,16 @@ def defer_blockers(
     blockers if they have children, so that they end after their descendants.
     """
     parents = _parents_among(ledger.tx, [row for row in rows if row.task_id in with_descendants])
-    # A task has followers if a later task has joined its sequence.
     blocker_ids = sequences.with_followers(ledger.tx, rows) | parents.intersection(parents_last)
     for row in rows:
         has_resource_permit = row.state in LEASED and row.resource_ref is not None
-        # The end of a running task frees a slot, which makes it a blocker. A running parent is an exception: it must be
-        # stopped in the first pass, or it would go on submitting children.
+        # A running parent must be stopped in the first pass, or it would go on submitting children.
         occupies_slot = row.state is TaskState.RUNNING and row.task_id not in parents
         if has_resource_permit or occupies_slot:
             blocker_ids.add(row.task_id)
 
     blockers = [row for row in rows if row.task_id in blocker_ids]
     abandoned_at = ledger.tx.now_us + ABANDONED_AFTER_US
-    # Until `abandoned_at`, neither its turn in a sequence nor the end of its children wakes a blocker.
     sequences.delay_turns(blockers, abandoned_at)
     for row in blockers:
         waits.ignore_children(ledger, row, abandoned_at)

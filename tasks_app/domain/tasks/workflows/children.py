@@ -107,11 +107,10 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
 
 
 def is_flow(namespace_id: str, task_id: str) -> bool:
-    """Whether the task is a flow: a chain, a group or a chord. Canceling one always cancels its children."""
+    """Whether the task is a flow. Canceling one always cancels its children."""
     return Task.objects.filter(task_id=task_id, namespace_id=namespace_id, handler__handler=FLOW_HANDLER).exists()
 
 
 def flows_among(task_ids: Collection[str]) -> set[str]:
-    """Returns the IDs of those tasks that are flows."""
     handlers = with_ids(Task, task_ids).values_list("task_id", "handler__handler")
     return {task_id for task_id, handler in handlers if handler == FLOW_HANDLER}

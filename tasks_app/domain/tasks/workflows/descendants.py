@@ -20,8 +20,6 @@ _PARENTS_PER_QUERY: Final = 500
 
 
 class Unfinished(NamedTuple):
-    """The numbers of a task's unfinished descendants."""
-
     cancelable: int
     unknown: int  # These stay unfinished after a cancel, until they are reconciled.
     is_complete: bool  # False if the counts are lower bounds

@@ -1,12 +1,7 @@
-"""Decides which recorded steps and signals a replay inherits, and copies them. `controls/replays.py` calls it.
+"""Decides which recorded steps and signals a replay inherits, and copies them.
 
-A replay should continue where its original stopped. So it gets a copy of the original's *records*, its rows of
-`orbit_step`. An operator can leave some out with `Edits`, to correct a signal or to run steps again. The original's
-records never change, so they still show what went wrong.
-
-Two kinds of record survive every edit, and only a replay with `steps=False` repeats their work. One is a *once-only*
-step, which must not run twice, and is recognized by its `begun_at`. The other is a *gather*, which submits children and
-waits for them.
+An operator can leave some records out with `Edits`. The original's records never change, so they still show what went
+wrong. Once-only steps and gathers survive every edit, and only a replay with `steps=False` repeats their work.
 """
 
 import json
@@ -74,12 +69,7 @@ NO_EDITS: Final = Edits()
 class Records:
     """The completed steps and the signals of a task, in the order in which they were first recorded.
 
-    `all` has these records. It ends with those in `unsaved`, which list the children that an interrupted gather has
-    submitted. The admin site also uses this class, to show what a replay would keep.
-
-    The records are grouped into *entries*, one for each thing that the handler did (`step_records.py`). `entry.first`
-    is the record that began an entry, and `entry.last` is the one that ended it, or None. For a signal wait, they are
-    the deadline, and then the signal or the timeout.
+    `all` ends with the records in `unsaved`, which list the children that an interrupted gather has submitted.
     """
 
     def __init__(self, task_id: str) -> None:
@@ -130,7 +120,6 @@ class Records:
         return [step for step in handler_steps if step.begun_at is None and step.number > after_number]
 
     def has_children(self) -> bool:
-        """Whether a gather has recorded children: all of them, or only a part before it was interrupted."""
         has_parts = any(step_records.is_gather_part(step.name) for step in self.all)
         return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
 
@@ -142,8 +131,7 @@ class Records:
         """Returns the entries that a correction of this signal replaces. Raises FailedPrecondition if there are none.
 
         These are the waits that received the signal. If none did, they are the last wait that timed out, and the signal
-        itself if it came too late. Earlier timeouts stay. For example, if two waits timed out, the first must time out
-        in the replay too, so that the replay reaches the corrected signal by the same path.
+        itself if it came too late. Earlier timeouts stay, so that the replay reaches the signal by the same path.
         """
         waits = self._waits_by_signal.get(name)
         if not waits:
@@ -175,7 +163,6 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     def parsed_result(name: str) -> Any:
         return json.loads(results[name], parse_int=float)  # `int` refuses very long numbers.
 
-    # A *part* lists some of a gather's children, and is stored as a record's result. `parts` has them by record name.
     parts = gathers.unrecorded_parts(task_id, children, results, parsed_result)
     return _unsaved_parts(parts, first_number=max((step.number for step in recorded), default=0) + 1)
 
@@ -218,7 +205,6 @@ def has_entered_result(task_id: str) -> bool:
 
 
 def replay_steps_status(source_id: str, edits: Edits) -> Steps:
-    """Returns the replay's `steps` column, which says whether it has recorded steps, only signals, or neither."""
     states = {step.state for step in _records_for_replay(source_id, Records(source_id), edits)}
     if edits.signal is not None and edits.signal.payload is not None:
         states.add(StepState.SIGNAL)
@@ -249,6 +235,5 @@ def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: E
 
 
 def _require_room_in_frame(records: Sequence[Step], field: str) -> None:
-    """Raises FailedPrecondition about `field` unless the records fit into one message to a worker."""
     if sum(steps.entry_bytes(step.name, step.size) for step in records) > steps.STEPS_BYTES_MAX:
         raise errors.FailedPrecondition.about(field, steps.FRAME_FULL, steps.FRAME_FULL)

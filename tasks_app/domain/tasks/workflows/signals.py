@@ -35,8 +35,7 @@ def signal(
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
     identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
     records = IdempotencyRecord.objects.filter(**identity)
-    # `run` sets this flag for the metric below. `after_commit` would not do: if COMMIT succeeds but its reply is lost,
-    # no callback runs.
+    # `after_commit` would not do for the metric: if COMMIT succeeds but its reply is lost, no callback runs.
     has_recorded = False
 
     def run(tx: Tx) -> None:
@@ -101,8 +100,6 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     if row.state in FINAL_STATES:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step_name = SIGNAL_PREFIX + name
-    # `task_steps` has the totals of all the task's steps, but its `steps` has only the row with this name, if it
-    # exists.
     task_steps = steps.load(ledger.tx, [row], [step_name])[row.task_id]
     if step_name in task_steps.steps:
         raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
@@ -114,7 +111,7 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
         task_steps.put(step_name, StepState.SIGNAL, payload)
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("name", refused.message, refused.message) from None
-    changes = steps.write(ledger, [task_steps])[row.task_id]  # the task's columns that change with the new row
+    changes = steps.write(ledger, [task_steps])[row.task_id]
     ledger.note(row, event=EventType.SIGNALED, data={"signal": name}, changes=changes)
     if is_awaited:
         waits.wake(ledger, row)

@@ -1,8 +1,5 @@
 """Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
 
-`decode` groups a task's rows of `orbit_step`, its *records*, into one `Entry` for each thing that the handler did. The
-admin site shows these, and replays use them. A *gather* submits children and waits for them.
-
 The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec.py`):
 
     NAME                      {"until": ...}, a sleep or the timeout of a signal wait; `wait_kind` says which
@@ -19,9 +16,7 @@ The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec
     try N of step DIGEST                  a step with its own retries failed; the attempt has the error
     wait N for signals DIGEST             {"signals": ..., "until": ...}, a repeated wait, or one for several signals
 
-DIGEST is a hash of a name.
-
-Anything else, such as the records of another SDK, is an ordinary step.
+DIGEST is a hash of a name. Anything else, such as the records of another SDK, is an ordinary step.
 """
 
 import contextlib
@@ -112,7 +107,6 @@ def conceal(steps: Iterable[Step]) -> None:
 
 
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
-    """Group the records of one task into entries, keeping their order."""
     records = {step.name: step for step in steps}
     handler_records = [step for name, step in records.items() if not _is_bookkeeping(name)]
     all_entries = [_entry(step, records, awaited_signals) for step in handler_records]
@@ -122,7 +116,6 @@ def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list
 
 
 def _is_bookkeeping(name: str) -> bool:
-    """Whether a record with this name only serves the SDK, and stands for nothing that the handler did."""
     tests = (is_result_marker, is_gather_part, is_loose_match, is_failed_try, is_branch_child)
     return any(test(name) for test in tests)
 
@@ -152,7 +145,6 @@ def _digest(name: str) -> str:
 
 
 def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Entry:
-    """Return the entry that a record begins. One that has none of the SDK's forms is an ordinary step."""
     if step.state == StepState.SIGNAL:
         signal = step.name.removeprefix(SIGNAL_PREFIX)
         return Entry(Kind.SIGNAL, signal, step, step, signals=(signal,))
@@ -176,7 +168,6 @@ def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[
 
 
 def _caught_exception(step: Step, records: Mapping[str, Step]) -> Entry | None:
-    """Return the entry of an exception that the task caught, or None if the result has another form."""
     match json.loads(step.result or "null", parse_int=float):
         case {"step": str(name), "exception": {"classes": [str(path), *_], "message": str(message)}}:
             class_name = path.rpartition(".")[2]
@@ -188,7 +179,6 @@ def _caught_exception(step: Step, records: Mapping[str, Step]) -> Entry | None:
 def _sleep_or_signal_wait(
     step: Step, until_text: str, records: Mapping[str, Step], awaited_signals: Collection[str]
 ) -> Entry | None:
-    """Return the entry of a record that has only a deadline, or None if the deadline is not in the SDK's format."""
     if _DEADLINE.fullmatch(until_text) is None:
         return None
     # A timeout is final: this wait ignores a signal that arrives after it.
@@ -202,7 +192,6 @@ def _sleep_or_signal_wait(
 
 
 def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step]) -> Entry | None:
-    """Return the entry of a gather, or None if its `parent` is not in the SDK's format."""
     parent = _PARENT.fullmatch(members["parent"])
     if parent is None:
         return None

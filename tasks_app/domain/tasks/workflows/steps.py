@@ -1,16 +1,12 @@
-"""Records and reads the steps of tasks. A step is a named part of a task that later attempts do not repeat.
+"""Records and reads the steps of tasks.
 
-`record` stores the events that workers report:
-- BEGUN: a *once-only* step, which must not run twice, is about to start. Its work starts after the commit, and it stays
-  open until its outcome is reported.
+Workers report these events:
+
+- BEGUN: a once-only step is about to start. Its work starts after the commit, and it is open until it has an outcome.
 - DONE: the step completed with this result. A repeatable step reports only this event.
 - UNDONE: the step definitely had no effect, so it may run again. Its row stays, but readers leave it out.
 
-Every change of steps has three stages: `load` reads them for a locked task, `TaskSteps` applies the changes and checks
-the limits, and `write` hands them to the ledger. Signals are stored as steps too. A starting attempt receives all steps
-of its task in one WebSocket frame, which limits their total size.
-
-`rules/endings.py` decides the state of a task whose attempt ends with an open step.
+A starting attempt receives all steps and signals of its task in one WebSocket frame, which limits their total size.
 """
 
 import json
@@ -79,8 +75,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     for item in items:
         row = tasks.running(item.ref)
         if row is None or row.task_id in in_doubt:
-            # The report is refused, but it shows that the attempt's code still runs. If the task is UNKNOWN, it is
-            # therefore too early to ask a worker whether the attempt took effect, so that inquiry's wait starts again.
+            # The report is refused, but it shows that the attempt's code still runs, so an inquiry must wait.
             inquiry_rows.restart_wait(tx, tasks.rows.get(item.ref.task_id), item.ref)
             results.append(tasks.refusal(item.ref))
             continue
@@ -109,7 +104,6 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
 
 
 def _make_unknown(ledger: Ledger, rows: Sequence[TaskRow]) -> None:
-    """Makes tasks UNKNOWN whose open step may already have run, in the time that a restore from a backup has erased."""
     ledger.flush(is_last=False)  # `open_step_as_details` reads the open steps from the database.
     for row in rows:
         restored.make_unknown(ledger, row, step_details=open_step_as_details(row.task_id))
@@ -174,8 +168,7 @@ class TaskSteps:
     def may_repeat_lost_step(self, item: StepItem) -> bool:
         """Whether this begins a once-only step that may already have run, before the database was restored.
 
-        A restore erases the record of recent steps. `may_have_run` recognizes the tasks that this may have affected. If
-        the step has begun before, that doubt has already been settled.
+        If the step has begun before, that doubt has already been settled.
         """
         step = self.steps.get(item.name)
         is_first_start = item.event is StepEvent.BEGUN and (step is None or step.begun_at is None)
@@ -217,9 +210,8 @@ class TaskSteps:
     def _make_room(self, added_bytes: int, *, is_new: bool) -> None:
         """Drops copies of children's outcomes if a step would exceed the limits, and fits without them.
 
-        When a *gather* has waited for its children, the SDK stores their outcomes as a step. That step is only a copy:
-        if it is missing, a worker reads the outcomes again. Copies are dropped in order until the step fits. If all of
-        them would not be enough, none is dropped.
+        If such a copy is missing, a worker reads the outcomes again. If all of them would not be enough, none is
+        dropped.
         """
         added_steps = 1 if is_new else 0
         excess_steps = self.counts[StepState.OPEN] + self.counts[StepState.DONE] + added_steps - STEPS_MAX
@@ -285,7 +277,6 @@ def result_bytes(result: str | None) -> int:
 
 
 def _entry_bytes_sql(tx: Tx) -> str:
-    """Returns an expression for the size of a step in a message."""
     # JSON escapes each quote and backslash in the name, which adds a byte.
     quote, backslash = tx.dialect.character(34), tx.dialect.character(92)
     escapes = f"LENGTH(name) - LENGTH(REPLACE(REPLACE(name, {quote}, ''), {backslash}, ''))"
@@ -298,7 +289,6 @@ def entry_bytes(name: str, size: int) -> int:
 
 
 def bytes_of_signals(tx: Tx, task_id: str) -> int:
-    """Returns the number of bytes that a task's signals occupy in a message to a worker."""
     sql = f"SELECT COALESCE(SUM({_entry_bytes_sql(tx)}), 0) FROM orbit_step WHERE task_id = %s AND state = 'SIGNAL'"
     return int(tx.rows(sql, [task_id])[0][0])
 
@@ -340,7 +330,6 @@ def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any
 
 
 def status_of(states: Container[str]) -> Steps:
-    """Returns the task's `steps` column, which summarizes its steps, given the states that occur among them."""
     if StepState.OPEN in states:
         return Steps.OPEN
     if StepState.DONE in states:
@@ -365,7 +354,6 @@ def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
 
 
 def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
-    """Returns the `handler_ref` of the same handler and version with this `with_steps`. Creates the row if needed."""
     find = (
         "SELECT other.handler_ref FROM orbit_handler one JOIN orbit_handler other"
         " ON other.namespace_id = one.namespace_id AND other.handler = one.handler"
@@ -427,7 +415,6 @@ def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedSt
 
 
 def _of_tasks(tx: Tx, task_ids: Collection[str], *, by_name: bool = False) -> str:
-    """Returns the FROM and WHERE clauses that select the steps of these tasks."""
     if by_name:
         index = tx.dialect.force_unique_index("step_name_unique")
     else:

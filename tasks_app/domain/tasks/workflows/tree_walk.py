@@ -52,7 +52,6 @@ class Member(NamedTuple):
 
 
 def with_remainders(roots: Mapping[str, Root]) -> dict[str, Root]:
-    """Returns the roots below which an earlier walk of the same kind has left a remainder."""
     stored: set[tuple[str, bool]] = set()
     for batch in in_batches(list(roots)):
         remainders = CancelRemainder.objects.filter(root_id__in=batch)
@@ -151,7 +150,6 @@ class TreeWalk:
         return originals
 
     def _read(self, parents: Mapping[str, str], by_id: Mapping[str, str]) -> list[Member]:
-        """Returns the tasks below the `parents`, and those in `by_id`."""
         namespace_id = self._principal.namespace_id
         with reading() as tx:
             rows = tasks_below(tx, parents, _COLUMNS, where="t.namespace_id = %s", params=[namespace_id])

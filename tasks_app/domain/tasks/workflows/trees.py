@@ -1,14 +1,11 @@
 """Cancels tasks together with their descendants (docs/internals/decisions/cancels.md).
 
 A large cancel takes many transactions, and must not start a task that it has yet to reach. It therefore makes two
-passes. The first leaves out the *blockers*: the tasks whose end would let another task start. The second cancels them.
+passes: the first leaves out the blockers, and the second cancels them. A pass reads each generation of descendants only
+after it has handled the parents, so it misses no child.
 
-Each pass begins with the *roots*, the tasks that the caller names, and continues with their descendants, one
-*generation* at a time (`tree_walk.py`). It reads a generation only after it has handled the parents, so it misses no
-child.
-
-A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*.
-Admission looks for that mark (`cancel_of_late_child`), and cancels such a child on arrival.
+A running task can still submit children after it was asked to stop. So the request to stop can carry a *tree mark*,
+which makes admission cancel such a child on arrival.
 """
 
 import json
@@ -45,7 +42,7 @@ _TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event: the task's later chil
 class Scope(Enum):
     """What a cancel covers, from the narrowest to the widest."""
 
-    TASK = auto()  # the task alone; a chain, a group or a chord (a *flow*) counts as CHILDREN
+    TASK = auto()  # the task alone; a flow counts as CHILDREN
     CHILDREN = auto()  # also the descendants that exist now
     TREE = auto()  # also their replays and the children submitted later; the task itself may have ended already
 
@@ -65,8 +62,6 @@ _INCOMPLETE: Final = (Outcome.UNFINISHED, Outcome.DEFERRED)
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """How to cancel one task."""
-
     actor: Actor
     reason: str | None = None
     scope: Scope = Scope.TASK
@@ -105,10 +100,7 @@ class Cancellations:
         return [task_id for task_id, its_outcome in self.outcomes.items() if its_outcome is outcome]
 
     def leading(self, task_ids: Sequence[str]) -> list[str]:
-        """Returns the tasks at the start of the list that were handled, up to the first UNFINISHED or unreached one.
-
-        A bulk cancel moves its cursor past these.
-        """
+        """Returns the tasks at the start of the list that were handled, up to the first UNFINISHED or unreached one."""
         return list(takewhile(lambda task_id: self.outcomes.get(task_id) not in (None, Outcome.UNFINISHED), task_ids))
 
     def update(self, later: "Cancellations") -> None:
@@ -179,10 +171,9 @@ def _replay_chains(principal: Principal, cancels: Mapping[str, Cancel]) -> dict[
 
 
 def _cancel_trees(principal: Principal, cancels: Mapping[str, Cancel], is_over: Callable[[], bool]) -> Cancellations:
-    """Makes both passes over the roots and their descendants."""
     flows = flows_among([task_id for task_id, cancel in cancels.items() if cancel.scope is Scope.TASK])
     cancels = dict(cancels)
-    for task_id in flows:  # A chain, group or chord is always canceled with its children.
+    for task_id in flows:
         cancels[task_id] = replace(cancels[task_id], scope=Scope.CHILDREN)
 
     done = _Pass(principal, cancels, is_first=True).run(is_over)
@@ -208,8 +199,6 @@ def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
 
 
 class _Pass:
-    """One pass over the roots and then over their descendants, generation by generation."""
-
     def __init__(self, principal: Principal, cancels: Mapping[str, Cancel], *, is_first: bool) -> None:
         self._principal = principal
         self._cancels = cancels
@@ -239,7 +228,7 @@ class _Pass:
         return done
 
     def _walk(self, roots: Mapping[str, Root], done: Cancellations, is_over: Callable[[], bool]) -> bool:
-        """Cancels the descendants of the roots. Returns False if the time ran out."""
+        """Returns False if the time ran out."""
         walk = TreeWalk(self._principal, roots)
         return self._cancel_generations(walk, walk.generations(self._canceled_ids & roots.keys()), done, is_over)
 
@@ -284,7 +273,6 @@ class _Pass:
         return cancelable
 
     def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:
-        """Checks and cancels a batch of roots, without their descendants."""
         done = Cancellations()
         ledger = Ledger(tx)
         merged_calls.lock_unique_keys_of([task_id for task_id in task_ids if self._cancels[task_id].calls.tags])
@@ -303,8 +291,7 @@ class _Pass:
             if row.state in FINAL_STATES and row.state is not TaskState.CANCELED:
                 message = f"a task that is {row.state.value} cannot be canceled"
                 done.too_late[task_id] = wrong_state(row, "cannot be canceled", message)
-            # With `spares_root`, the root is left alone. But if it was already asked to stop, it still takes part, so
-            # that the request can get the tree mark.
+            # A spared root that was already asked to stop still takes part, so that the request can get the tree mark.
             if not cancel.spares_root or row.cancel_requested_at is not None:
                 rows.append(row)
         done.spared = self._spared_roots(rows)
@@ -353,7 +340,7 @@ class _Pass:
     def _cancel_locked(
         self, ledger: Ledger, rows: Sequence[TaskRow], cancels: Mapping[str, Cancel]
     ) -> dict[str, Outcome]:
-        """Cancels the tasks, except that the first pass defers blockers. `cancels` has the cancel of each task."""
+        """Cancels the tasks, except that the first pass defers blockers."""
         blockers: set[str] = set()
         if self._is_first and not self._is_one_task():
             with_descendants = {row.task_id for row in rows if cancels[row.task_id].scope is not Scope.TASK}
@@ -385,7 +372,6 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
 
 
 def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
-    """Cancels a locked task, unless it has ended."""
     if was_requested(row):
         if cancel.covers_tree:
             _add_tree_mark(ledger, row)
@@ -407,6 +393,5 @@ def _add_tree_mark(ledger: Ledger, row: TaskRow) -> None:
 
 
 def _latest_request(row: TaskRow) -> dict[str, Any]:
-    """Returns the data of the task's latest CANCEL_REQUESTED event."""
     requests = Event.objects.filter(task_id=row.task_id, type=EventType.CANCEL_REQUESTED).order_by("-revision")
     return dict(json.loads(requests.values_list("data", flat=True).first() or "{}"))

@@ -6,8 +6,7 @@ wakes it. What may end the wait earlier is stored in `orbit_wait`.
 A task can also be SCHEDULED although it has nothing to wait for: a worker has *postponed* it, or it is *throttled*
 because it keeps restarting without progress. Then `orbit_wait.until` is when it was due, and `available_at` is later.
 
-`Wait` is what a worker reports that its task waits for, and `models.Wait` is the row in `orbit_wait`. The row outlasts
-the wait, so it counts only while its `attempt` is the task's last one.
+The row in `orbit_wait` outlasts the wait, so it counts only while its `attempt` is the task's last one.
 """
 
 import json
@@ -44,10 +43,7 @@ def suspend(
 ) -> None:
     """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once.
 
-    A wait with an `error` is a retry that a library such as Celery counts itself, so Orbit's retry policy does not
-    apply.
-
-    `is_postponed` means that the worker has imposed the wait, and `is_snoozed` that the task has snoozed.
+    A wait with an `error` is a retry that a library such as Celery counts itself, outside Orbit's retry policy.
     """
     tx = ledger.tx
     until = None if wait.until is None else max(wait.until, tx.now_us)
@@ -63,8 +59,7 @@ def suspend(
         # The last child may end while this commits, so the parent is checked again after the commit.
         ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
     signals = json.dumps(wait.signals, ensure_ascii=False)
-    # `orbit_wait.until` is when the task would be due if nothing held it back. A postponed task has asked for no wait,
-    # so for it, that is the time at which it was due before this attempt.
+    # A postponed task has asked for no wait, so its `until` is when it was due before this attempt.
     own_wait_end = row.available_at if is_postponed else until
     values = (row.task_id, row.attempts, own_wait_end, signals, child_id)
     ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
@@ -84,12 +79,11 @@ def suspend(
     if is_snoozed:
         data["snoozed"] = True
     elif state is TaskState.SCHEDULED:
-        changes["lane"] = Lane.OPEN.value  # not BACK_OFF
+        changes["lane"] = Lane.OPEN.value
     ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
 
 
 def _event_data(row: TaskRow, wait: Wait) -> dict[str, Any]:
-    """Returns what the task's event says about the wait."""
     data: dict[str, Any] = {"attempt": row.attempts}
     if wait.until is not None:
         data["until"] = format_rfc3339(wait.until)
@@ -145,15 +139,11 @@ def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
 
 
 def wake(ledger: Ledger, row: TaskRow) -> None:
-    """Ends the wait of a locked task, as if it had become due."""
     ledger.move(row, TaskState.READY, changes={"available_at": ledger.tx.now_us})
 
 
 def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
-    """Makes a locked task that waits for its children resume by `until`, and no longer when they end.
-
-    A cancel uses this for a parent that it has yet to reach, so that canceling the children does not wake the parent.
-    """
+    """Makes a locked task that waits for its children resume by `until`, and no longer when they end."""
     wait = current(row) if row.attempts else None
     if wait is not None and wait.child_id is not None:
         ledger.also("UPDATE orbit_wait SET child_id = NULL WHERE task_id = %s", [row.task_id])

@@ -1,12 +1,7 @@
 """Data classes for work on attempts: the claimant, the items of a worker's messages, and their results.
 
-A worker's message lists items, each about one attempt: a start, a release, a renewal, a step or a finish. Each item is
-one object that passes through all layers:
-
-1. The protocol (`workers_app/protocol/client_messages.py`) parses it.
-2. The connection (`workers_app/connections/attempt_messages.py`) adds the fields that the worker does not send.
-3. The domain (`domain/tasks/attempts/attempts.py`) applies it in a transaction, and returns a `Result`.
-4. The protocol serializes that result for the worker.
+Each item is one object that passes through all layers. The protocol parses it, the connection adds the fields that the
+worker does not send, and the domain applies it and returns a `Result`.
 """
 
 import hashlib
@@ -71,7 +66,7 @@ class Claimant:
     policy: Policy
     session_id: str
     queue_ids: tuple[str, ...]
-    handler_refs: tuple[int, ...]  # the ids of the rows of its handlers
+    handler_refs: tuple[int, ...]
     resource_keys: bool  # whether it accepts tasks that have a resource key
 
 
@@ -127,8 +122,6 @@ class Item:
 
 @dataclass(slots=True)
 class StartItem(Item):
-    """Starts a reserved attempt."""
-
     starter: Starter
 
 
@@ -139,8 +132,6 @@ class ReleaseItem(Item):
 
 @dataclass(slots=True)
 class RenewItem(Item):
-    """Extends a running attempt's lease, and may report its progress."""
-
     percent: int | None = None
     message: str | None = None
     with_event: bool = True  # Whether progress also writes an event. False while the tenant overloads the server.
@@ -148,8 +139,6 @@ class RenewItem(Item):
 
 
 class StepEvent(Enum):
-    """What a worker reports of a step."""
-
     BEGUN = "BEGUN"  # it must not run twice, and begins once this is recorded
     DONE = "DONE"
     UNDONE = "UNDONE"  # it certainly had no effect
@@ -157,8 +146,6 @@ class StepEvent(Enum):
 
 @dataclass(slots=True)
 class StepItem(Item):
-    """Records that a step of the task has begun or ended."""
-
     name: str
     event: StepEvent
     result: str | None = None  # JSON text as sent; only with DONE
@@ -203,8 +190,6 @@ class Snooze:
 
 @dataclass(frozen=True, slots=True)
 class ErrorReport:
-    """Why an attempt did not succeed."""
-
     code: str
     message: str
     details: str | None = None  # JSON text as sent

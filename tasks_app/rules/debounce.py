@@ -1,7 +1,6 @@
 """Computes when a debounced task is due.
 
-Calls with the same debounce key form a *debounce group*. Each one replaces the group's waiting task and restarts the
-wait, until `max_wait_ms` after the first.
+Each call replaces its debounce group's waiting task and restarts the wait, until `max_wait_ms` after the first.
 """
 
 from typing import NamedTuple
@@ -24,8 +23,7 @@ def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
     if group is None or debounce.max_wait_ms is None:
         return after_wait
     latest = group.began_at + debounce.max_wait_ms * US_PER_MS
-    # Tasks are claimed in the order of their due times, so the result may lie in the past. Suppose that a group was due
-    # at 10:00, and still waits behind a backlog at 10:05. If each new call made it due now, it would go to the back of
-    # the queue every time, and never run. But a call with a shorter `max_wait_ms` must not move it before 10:00 either.
+    # The result may lie in the past. If each call made an overdue group due now, it would go to the back of the queue
+    # every time, and never run. But a call with a shorter `max_wait_ms` must not make it due earlier either.
     earliest = min(now_us, group.due_at)
     return max(earliest, min(after_wait, latest))

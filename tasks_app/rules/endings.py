@@ -1,16 +1,10 @@
 """Decides the next state of a RUNNING task when its attempt reports an outcome or its lease expires.
 
-`ending_of` implements the table in docs/reference/task-states.md as a pure function: the row's values, the clock and
-the jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
+`ending_of` implements the table in docs/reference/task-states.md.
 
-The main question is whether the task may run again. The retry mode SAFE allows any retry, ON_REQUEST only one that the
-task asks for, and NEVER none. If an attempt ends without an outcome, as in a crash, that is a *loss*, and nobody knows
-whether its work took effect. A SAFE task is then retried, and any other becomes UNKNOWN. There are three exceptions:
-
-- An *atomic* task commits a completion record together with its work, so a repeat cannot do the work twice.
-- A task with a *reconcile function* becomes UNKNOWN even if it is SAFE. An inquiry then asks a worker to call that
-  function, which finds out whether the work took effect.
-- A task with an *open step* becomes UNKNOWN too. Such a step must not run twice, and has begun but not ended.
+The retry mode SAFE allows any retry, ON_REQUEST only one that the task asks for, and NEVER none. After a loss, a SAFE
+or atomic task may be retried, and any other becomes UNKNOWN. A task with a reconcile function or an open step becomes
+UNKNOWN even if it is SAFE.
 """
 
 from dataclasses import dataclass, replace
@@ -141,7 +135,6 @@ def ending_of(
 
 
 def _waiting(running: Running, reason: StopReason) -> Ending:
-    """Schedules a task that asks to wait, unless it was canceled or its deadline has passed."""
     if reason is StopReason.CANCEL:
         return _end(TaskState.CANCELED, AttemptState.WAITING, running.losses)
     if reason is StopReason.DEADLINE:
@@ -150,7 +143,6 @@ def _waiting(running: Running, reason: StopReason) -> Ending:
 
 
 def _invalid(running: Running) -> Ending:
-    """Refuses the report, and leaves the task running."""
     return Ending(TaskState.RUNNING, AttemptState.RUNNING, None, running.losses, invalid=True)
 
 
@@ -175,7 +167,6 @@ def _with_open_step(running: Running, report: Report, reason: StopReason) -> End
 
 
 def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: float) -> Ending:
-    """Decides after a CANCELED report, which is valid only if the attempt was asked to stop."""
     if reason is StopReason.NOTHING:
         return _invalid(running)
     if reason is StopReason.CANCEL:
@@ -190,7 +181,6 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
 
 
 def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ending:
-    """Decides after an attempt without an outcome. The task becomes UNKNOWN unless it is safe to repeat."""
     is_orderly = _is_orderly_stop(running, reason)
     losses = running.losses if is_orderly else running.losses + 1
     is_safe_to_repeat = running.retry.mode == RetryMode.SAFE or running.is_atomic
@@ -223,7 +213,6 @@ def _is_orderly_stop(running: Running, reason: StopReason) -> bool:
 def _next_attempt_at(
     running: Running, now_us: int, random_unit: float, retry_after_ms: int | None, *, is_requested: bool = False
 ) -> int | None:
-    """Returns when to retry, or None if the retry mode, the limit on attempts or the deadline forbids it."""
     mode = running.retry.mode
     may_repeat = mode == RetryMode.SAFE or (mode == RetryMode.ON_REQUEST and is_requested)
     if not may_repeat or running.attempts >= running.max_attempts:
@@ -252,5 +241,4 @@ def _retry(
 
 
 def _end(state: TaskState, attempt_state: AttemptState, losses: int, *, error_code: str | None = None) -> Ending:
-    """Returns an ending without a retry. Its event has the name of the new state."""
     return Ending(state, attempt_state, EventType(state.value), losses, error_code=error_code)

@@ -1,12 +1,7 @@
 """The values of inquiries that pass between the protocol and the domain, and the schedule for asking again.
 
-An *inquiry* asks a worker to find out whether an interrupted attempt or step took effect. Orbit looks for a
-`Respondent` that can answer the inquiry's `Subject`, and sends it a `Call`. The worker sends back a `Reply`. If that
-settles nothing, Orbit asks again after `backoff`.
-
 The inquiry's kind says where the answer is. For ATOMIC, it is in a completion record. For TASK and STEP, the reconcile
-function of the task or step finds it. RESTORED is for a task that may have run before a restore. A worker's
-`Declaration` for a handler says whether the handler is atomic or has a reconcile function.
+function of the task or step finds it. RESTORED is for a task that may have run before a restore.
 """
 
 from collections.abc import Mapping
@@ -41,7 +36,6 @@ class Respondent:
         return subject.queue_id in self.queue_ids and self.supports(subject.handler_ref, subject.kind)
 
     def supports(self, handler_ref: int, kind: str) -> bool:
-        """Whether the worker has the handler, and has declared a way to answer this kind of inquiry for it."""
         declared = self.handlers.get(handler_ref)
         if declared is None:
             return False

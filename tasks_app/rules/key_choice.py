@@ -1,7 +1,6 @@
-"""Chooses which fairness keys of a queue get the free slots (docs/internals/decisions/fairness-keys.md). No I/O.
+"""Chooses which fairness keys of a queue get the free slots (docs/internals/decisions/fairness-keys.md).
 
-Priority comes first. Under the policy STRICT, each priority is a *tier*, and only the keys that have a task in the
-most urgent tier compete for a slot. Under AGED, there is a single tier. The slot goes to the key with:
+Only the keys that have a task in the most urgent tier compete for a slot. It goes to the key with:
 
 1. The lowest *share*: the slots that the key occupies, divided by its weight.
 2. Among equal shares, the earliest *turn* in a weighted round robin.
@@ -10,9 +9,6 @@ most urgent tier compete for a slot. Under AGED, there is a single tier. The slo
 The round robin uses stride scheduling. The queue has a *clock*, which is a counter and not a time. When a key is
 served, the clock advances to the key's turn, and the key's next turn is `ROUND / weight` after the clock. So a key with
 weight 2 is served twice in each round. A new key's turn is counted from the clock too, so idling earns no credit.
-
-A claim first calls `demand`, to learn how many tasks to read for each key. It passes the tasks to `choose`, which
-applies the rule. `RoundRobin` keeps track of the turns that claims have used.
 """
 
 import heapq
@@ -53,8 +49,7 @@ def choose(
 ) -> list[tuple[Key, T]]:
     """Returns up to `limit` tasks, in the order in which they get slots.
 
-    At most `urgent_limit` of them are urgent, which means that their tier is below 0. `tasks` has each key's tasks in
-    dispatch order.
+    At most `urgent_limit` of them are urgent. `tasks` has each key's tasks in dispatch order.
     """
     waiting = {contender.key: deque(tasks.get(contender.key, ())) for contender in contenders}
     heap = [
@@ -123,15 +118,11 @@ def take_turn(clock: int, turn: int, weight: int) -> tuple[int, int]:
 
 
 class ServedKey(NamedTuple):
-    """Records that a key was served."""
-
     key: Key
     clock: int | None  # the clock after the key was served; None if the claim did not know the key's position
 
 
 class Position(NamedTuple):
-    """A key's place in the round robin."""
-
     turn: int
     turn_at: int
     weight: int
@@ -210,7 +201,6 @@ def _rank(contender: Contender) -> _Rank:
 
 
 def _served(contender: Contender, turn: int, *, turn_at: int) -> Contender:
-    """Returns the key as it is after it got one more slot."""
     allowance = None if contender.allowance is None else contender.allowance - 1
     return Contender(contender.key, contender.weight, contender.running + 1, turn, turn_at, allowance)
 

@@ -1,10 +1,8 @@
 """Lists the priority levels with which a child task may have been submitted before.
 
 The SDK maps a Django priority (-100 to 100) to one of Orbit's *levels*, and the mapping depends on the namespace's
-policy and the SDK's release. A parent that runs again may therefore submit the same child with another level.
-`submission/duplicates.py` tries these levels, so that it still recognizes the repeat.
-
-The policy STRICT has the levels -9 to 9, and AGED has 0 to 9.
+policy and the SDK's release. A parent that runs again may therefore submit the same child with another level, which
+must still count as a repeat.
 """
 
 from bisect import bisect_right
@@ -51,7 +49,6 @@ def possible_levels(priority: int) -> list[int]:
 
 
 def _django_priority(payload: str) -> int | None:
-    """Returns the Django priority that the payload of a task's call names, if it has a valid one."""
     members = parse_document(payload).members() if payload.startswith("{") else {}
     if not is_call(members) or "priority" not in members:
         return None

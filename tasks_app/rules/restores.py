@@ -1,10 +1,7 @@
 """Recognizes the tasks that may have run in the time that a restore has erased.
 
-Suppose that a backup from 10:00 is restored at 11:00. A task that was unfinished at 10:00 may have run in the erased
-hour, although the database does not show it.
-
-The recovery after the restore therefore marks each such task: `restored_at` is the time of the recovery. The tasks that
-a marked one submits inherit the mark. In the API, that time is the `restore_token`.
+A task that was unfinished in the backup may have run afterwards. The recovery therefore *marks* it: `restored_at` is
+the time of the recovery. The tasks that a marked one submits inherit the mark. In the API, it is the `restore_token`.
 
 The task's fencing token is raised to the same number, which exceeds every token issued before, even if the same backup
 is restored twice. A worker sends it back as the `restore_token` of its submissions.

@@ -5,11 +5,6 @@
 - Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
 - Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
   repeated request gets its first answer however late it arrives.
-
-`resolve_times` then computes when the task is due and when it expires. `digest` is stored with the idempotency key, so
-that Orbit can tell whether a later request with that key is a repeat or a conflict.
-
-Some results depend on the namespace's priority policy, AGED or STRICT, because the two allow different priorities.
 """
 
 import hashlib
@@ -146,9 +141,8 @@ def resolve_times(
 ) -> tuple[int, int | None]:
     """Returns `available_at` and `deadline_at` of the task, if it is accepted at `now_us`.
 
-    A start in the past means now. `enqueued_at` is when the call was written to an outbox. If it is given, the delay
-    and the expiry count from then, so the deadline may already have passed. `group` is the debounce group that the task
-    joins, if there is one: the group's age can shorten the debounce wait.
+    A start in the past means now. With `enqueued_at`, the delay and the expiry count from when the call was written to
+    an outbox, so the deadline may already have passed. The age of the debounce `group` can shorten the debounce wait.
     """
     called_at = time_of_call(now_us, enqueued_at)
     available_at = max(called_at + (request.delay_ms or 0) * US_PER_MS, now_us)

@@ -82,7 +82,6 @@ def find(
         postponed = postponed.filter(resource=None)
 
     # Maintenance that may make tasks ready.
-    # `wake_at` is when a sweep must next check the task.
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
     sequences = TaskSequence.objects.filter(namespace_id=namespace.pk, recheck_at__lte=now_us)
@@ -104,11 +103,7 @@ def find(
 
 
 def _parents_to_check(queue_ids: list[str]) -> QuerySet[Wait]:
-    """Returns the waits of the parent tasks that maintenance must look at.
-
-    A parent that waits for its children watches one of them, `child_id`. When that child has ended, maintenance checks
-    whether the parent can continue.
-    """
+    """Returns the waits of the parents whose watched child has ended."""
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
     # The queue comes from a subquery, because a join could begin by reading every task of the queues.
     waits: QuerySet[Any] = Wait.objects.alias(
@@ -118,7 +113,6 @@ def _parents_to_check(queue_ids: list[str]) -> QuerySet[Wait]:
 
 
 def _unpaused_handlers(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> QuerySet[Handler]:
-    """Returns those of the worker's handlers that are not paused."""
     matches = Q(pk__in=[])  # This matches nothing, whereas an empty Q would match everything.
     for version in {version for _, version in handlers}:
         names = [name for name, its_version in handlers if its_version == version]
@@ -132,16 +126,12 @@ def _is_paused_or_held(now_us: int) -> Q:
 
 
 def _has_closed_key(now_us: int) -> Exists:
-    """Returns a filter for the tasks whose fairness key is paused or on hold."""
     own_key = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"))
     return Exists(own_key.filter(_is_paused_or_held(now_us)))
 
 
 def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
-    """Returns the tasks that are SCHEDULED only because a worker postponed them, or their restarts are throttled.
-
-    The `Wait` row of such a task has the time at which the task itself wanted to continue, and that time has passed.
-    """
+    """Returns the tasks that are still SCHEDULED, although the time in their wait row has passed."""
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
     return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 

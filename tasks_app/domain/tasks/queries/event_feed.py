@@ -5,13 +5,10 @@ An event gets its position after it is committed. The next reader of the feed as
 is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
 
 To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. The *head* is
-the last position assigned. `read_feed` first reads the events that have a position. If they do not fill its page, it
-calls `sequence` for the next batch, and reads again.
+the last position assigned.
 
-A feed that nobody has read can have a long history of unsequenced events. A reader that wants only new events should
-not have to sequence all of those. So it gets a time, `since`, from `start_now` or `start_before_end`, and sequences and
-reads only the events from that time on. A `since` of 0 means all events. Event IDs begin with their time, so queries
-express `since` as the lowest possible ID of that time, `ids.id_floor`.
+A feed that nobody has read can have a long history of unsequenced events. So a reader that wants only new events gets a
+time, `since`, and sequences and reads only the events from then on. A `since` of 0 means all events.
 """
 
 from collections import defaultdict, deque
@@ -79,7 +76,6 @@ def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -
 
 
 def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
-    """Reads the next events that already have a position."""
     visible_events = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=place.position)
     if place.since:
         visible_events = visible_events.filter(created_at__gte=to_datetime(place.since))
@@ -151,7 +147,6 @@ def start_before_end(namespace_id: str, count: int) -> Place:
     numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
     position = numbered.order_by("-position").values_list("position", flat=True)[count : count + 1].first() or 0
     with reading() as tx:
-        # `skipped` is the newest unsequenced event that is not among the last `count` of them.
         skipped = tx.row(f"{_newest_sql(tx, 1)} OFFSET {count}", [namespace_id])
     if skipped is None:
         return Place(position)
@@ -165,7 +160,6 @@ def committed_until() -> int:
 
 
 def head_position(namespace_id: str) -> int:
-    """Returns the last position that was assigned."""
     return EventHead.objects.filter(namespace_id=namespace_id).values_list("position", flat=True).first() or 0
 
 
@@ -201,7 +195,6 @@ class _Unsequenced(NamedTuple):
 
 
 def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
-    """Gives the next batch of events their positions, moves the head past them, and returns how many there were."""
     # Locked until COMMIT, so later positions are assigned only after these are visible to readers.
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
     placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))
@@ -259,31 +252,24 @@ def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] |
 
 
 def _unsequenced_start(namespace_id: str, since: int) -> int | None:
-    """Returns the time from which to search for events without a position, or None to search from the beginning.
-
-    It is `since`, or the bookmark of this index if that is later. The bookmark skips the dead index entries of events
-    that have already been sequenced.
-    """
+    """Returns `since`, or the index's bookmark if that is later. None means to search from the beginning."""
     first_time = partial(_first_unsequenced_time, namespace_id, since)
     bookmark_us = start_time(("event_unsequenced", namespace_id, since), first_time) or 0
     return max(bookmark_us, since) or None
 
 
 def _first_unsequenced_time(namespace_id: str, since: int, tx: Tx, start_us: int) -> int | None:
-    """Returns the time of the first unsequenced event from `start_us` on. It is called to refresh the bookmark."""
     row = tx.row(_unsequenced_sql(tx, "created_at", max(start_us, since), 1), [namespace_id])
     return None if row is None else int(row[0])
 
 
 def _newest_sql(tx: Tx, limit: int) -> str:
-    """Selects the IDs of a namespace's newest events without a position, newest first."""
     index = tx.dialect.force_unique_index("event_position_unique")
     newest_first = tx.dialect.newest_nulls_first("position", "event_id")
     return f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND {newest_first} LIMIT {limit}"
 
 
 def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> str:
-    """Selects a column of a namespace's oldest events without a position, from `start_us` on."""
     index = tx.dialect.force_unique_index("event_position_unique")
     start = "" if start_us is None else f" AND event_id >= '{ids.id_floor(start_us)}'"
     order = tx.dialect.oldest_first("event_id")

@@ -23,8 +23,6 @@ _ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an ID is rand
 
 
 class Order(NamedTuple):
-    """The SQL that scans task IDs in one direction."""
-
     keyword: str  # for ORDER BY
     after: str  # the operator for the IDs that come after a given one
     up_to: str  # the operator for the IDs up to and including a given one
@@ -59,8 +57,6 @@ def find_ids(
 
 @dataclass(frozen=True, slots=True)
 class _TaskIndex:
-    """An index of the tasks `t`."""
-
     name: str
     id_column = "t.task_id"
 
@@ -84,8 +80,6 @@ class _TagIndex:
 
 @dataclass(frozen=True, slots=True)
 class _Scan:
-    """What a search reads."""
-
     index: _TaskIndex | _TagIndex
     served_by_index: list[Query]  # the conditions that select the range to scan
     checked_per_row: list[Query]  # the remaining conditions of the filter
@@ -107,8 +101,6 @@ def _scan_of_tag(tx: Tx, namespace_id: str, tag: str, wanted: TaskFilter, condit
 
 @dataclass(frozen=True, slots=True)
 class _Search:
-    """Runs a scan, one chunk at a time."""
-
     tx: Tx
     scan: _Scan
     order: Order
@@ -122,9 +114,8 @@ class _Search:
         scanned_rows = alternative_rows_max = 0
         while True:
             unscanned = self._conditions_after(after)
-            # The longer the scan takes, the larger an alternative is worth reading. So its size is checked before the
-            # first chunk, and again after 1, 2, 4, 8, ... chunks, each time against twice the limit. A backlog of
-            # 20,000 tasks is thus found without scanning a history of millions.
+            # The longer the scan takes, the larger an alternative is worth reading. So its size is checked again after
+            # 1, 2, 4, ... chunks. A backlog of 20,000 tasks is thus found without scanning a history of millions.
             if alternative is not None and scanned_rows >= alternative_rows_max:
                 alternative_rows_max = max(LIST_SCAN_ROWS, 2 * scanned_rows)
                 if self._has_at_most(alternative, alternative_rows_max):
@@ -146,7 +137,6 @@ class _Search:
             scanned_rows += chunk_rows
 
     def _conditions_after(self, task_id: str | None) -> list[Query]:
-        """Returns the conditions for the part of the scan that follows the ID, or for all of it."""
         if task_id is None:
             return self.scan.served_by_index
         return [*self.scan.served_by_index, (f"{self.scan.index.id_column} {self.order.after} %s", [task_id])]

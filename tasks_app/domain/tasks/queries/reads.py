@@ -63,10 +63,7 @@ class TaskView:
 
     @property
     def restore_token(self) -> int | None:
-        """The time that marks this task's follow-up tasks as possibly run already, or else None.
-
-        If the database was restored from a backup, a follow-up task may have run in the time that the restore erased.
-        """
+        """The time that marks this task's follow-up tasks as possibly run before a restore, or else None."""
         return token_after_ending(
             self.restored_at,
             self.recovered_at,
@@ -100,7 +97,6 @@ _JOINS: Final = (
 
 
 def _view_of_row(row: Sequence[Any]) -> TaskView:
-    """Returns the task in a row of `_COLUMNS`."""
     values, (on_request, *numbers) = list(row[: len(_FIELDS)]), row[len(_FIELDS) :]
     values[_TAGS] = decode_tags(values[_TAGS])
     values[_RETRY] = RetryPolicy(mode_of(values[_RETRY], on_request), *numbers)

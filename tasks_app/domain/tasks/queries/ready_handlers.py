@@ -1,8 +1,4 @@
-"""Lists the handlers that have READY tasks in each queue. It reads one row of an index per handler and lane.
-
-The claim index sorts a queue's READY tasks by lane and then by handler. A *group* is the part of the index with one
-queue, lane and handler.
-"""
+"""Lists the handlers that have READY tasks in each queue. It reads one row of an index per handler and lane."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -20,11 +16,7 @@ class QueueHandlers(NamedTuple):
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[QueueHandlers], str | None]:
-    """Returns up to `limit` queues in the credential's scope with their handlers, and the ID to continue after.
-
-    That ID is None at the end.
-    """
-    # `queues.page` applies the credential's scope and leaves out deleted queues.
+    """Returns up to `limit` queues in scope with their handlers, and the ID to continue after (None at the end)."""
     page_of_queues, continue_after = queues.page(principal, limit=limit, after=after)
     if not page_of_queues:
         return [], continue_after
@@ -42,7 +34,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
 
 
 def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
-    """Selects `queue_id` and `handler_ref` of each group of the claim index.
+    """Selects `queue_id` and `handler_ref` for each queue, lane and handler that has READY tasks.
 
     The recursive form also returns rows whose `handler_ref` is -1 or NULL. The caller's join drops those.
     """

@@ -1,6 +1,6 @@
 """Explains why the ready tasks of a list do not start, with the same number of queries for any number of tasks.
 
-The rules are those of `wait_reasons.py`. This module only reads their inputs for many tasks at once.
+The rules are those of `wait_reasons.py`.
 """
 
 from collections.abc import Sequence
@@ -49,7 +49,6 @@ def explain_ready(tasks: Sequence[Task]) -> dict[str, Waiting]:
 
 
 def _pauses(tasks: Sequence[Task]) -> dict[tuple[str, str], HandlerPause]:
-    """Returns the pauses of the tasks' handlers, by namespace ID and handler name."""
     pauses = HandlerPause.objects.filter(
         namespace_id__in={task.namespace_id for task in tasks}, handler__in={task.handler.handler for task in tasks}
     )
@@ -57,11 +56,6 @@ def _pauses(tasks: Sequence[Task]) -> dict[tuple[str, str], HandlerPause]:
 
 
 def _key_gates(tasks: Sequence[Task]) -> dict[tuple[str, str | None], KeyGate]:
-    """Returns the gates of the tasks' fairness keys, by queue ID and key. A gate has a key's limits and their use.
-
-    Each gate is first built from the key's settings, as if the key had no leased tasks. One query then counts the
-    reserved and running tasks of all keys, and `after` adds them to the gates.
-    """
     queues = {task.queue_id: task.queue for task in tasks if task.fairness_key is not None}
     keys = sorted({task.fairness_key for task in tasks if task.fairness_key is not None})
     if not keys:

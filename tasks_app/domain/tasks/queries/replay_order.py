@@ -1,7 +1,4 @@
-"""Orders a bulk replay. A replayed parent reads the outcomes of its children, so they must be replayed before it.
-
-A replay is a new task. Its `replayed_from` names the original, whose `replayed_as` names the replay.
-"""
+"""Orders a bulk replay. A replayed parent reads the outcomes of its children, so they must be replayed before it."""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -52,19 +49,16 @@ def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[st
 
     A task that is itself a replay keeps the children of the tasks that it replays.
     """
-    # Each chain is the task itself, then the task that it replays, and so on back to the first one.
     originals = chains(task_ids, "replayed_from")
     children_by_parent: dict[str, list[str]] = defaultdict(list)
     parent_ids = {parent_id for chain in originals.values() for parent_id in chain}
     for batch in in_batches(sorted(parent_ids)):
-        # `children_sql` joins the links `c` between parents and children to the children's tasks `t`.
         for parent_id, child_id in tx.rows(
             f"SELECT c.parent_id, c.child_id FROM {children_sql(tx)}"
             f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.state <> 'SUCCEEDED'",
             list(batch),
         ):
             children_by_parent[parent_id].append(child_id)
-    # Each chain ends with the child's latest replay, or with the child itself if it has none.
     replays = chains([child for children in children_by_parent.values() for child in children], "replayed_as")
     return {
         task_id: sorted({replays[child][-1] for original in chain for child in children_by_parent[original]})

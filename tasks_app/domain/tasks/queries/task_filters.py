@@ -25,7 +25,7 @@ class TaskFilter:
     resource_key: str | None = None
     created_from: int | None = None
     created_to: int | None = None
-    dead: bool | None = None  # whether it is a dead letter: FAILED, and neither replayed nor dismissed
+    dead: bool | None = None  # whether it is a dead letter
     parent_task_id: str | None = None
     with_results: bool = False  # only with `parent_task_id`
     fairness_key: str | None = None
@@ -34,8 +34,6 @@ class TaskFilter:
 
 
 class IndexRange(NamedTuple):
-    """The tasks that an index finds by these conditions."""
-
     index_name: str
     conditions: list[Query]
 
@@ -168,7 +166,6 @@ def _fairness_key_conditions(principal: Principal, wanted: TaskFilter) -> list[Q
 
 
 def _queues_with_fairness_key(principal: Principal, wanted: TaskFilter, states: Sequence[str]) -> list[str]:
-    """Returns the queues in which the filter's fairness key may have tasks in one of the states."""
     if wanted.queue_id is not None:
         return [wanted.queue_id]
     with reading() as tx:
@@ -200,5 +197,4 @@ def _in_condition(column: str, values: Sequence[Any]) -> Query:
 
 
 def all_of(conditions: Sequence[Query]) -> Query:
-    """Joins the conditions with AND, and their parameters in the same order."""
     return " AND ".join(sql for sql, _ in conditions), [value for _, values in conditions for value in values]

@@ -1,7 +1,6 @@
 """Reads a page of a filtered list of tasks, without locks. Only the queues that the credential may use are included.
 
-`task_filters.py` turns the filter into conditions. The IDs of the page are found first, usually by `id_search.py`, so
-that whole rows are read only for those tasks.
+The IDs of the page are found first, so that whole rows are read only for those tasks.
 """
 
 from collections.abc import Sequence
@@ -60,7 +59,6 @@ def matching_ids(
 
 
 def _authorized_conditions(principal: Principal, wanted: TaskFilter) -> Conditions | None:
-    """Checks that the caller may use the filter's queue. Returns the conditions, or None if no task can match."""
     if wanted.queue_id is not None:
         queues.get(principal, wanted.queue_id)  # This raises NotFound or PermissionDenied.
     return conditions_of(principal, wanted)
@@ -77,7 +75,6 @@ def _page_of_children(
     id_or_reference = wanted.parent_task_id
     by_reference, reference_params = newest_task_query(principal.namespace_id, id_or_reference)
     of_parent = (f"c.parent_id = COALESCE(({by_reference}), %s)", [*reference_params, id_or_reference])
-    # In `children_sql`, `c` is the link from a parent to its child, and `t` is the child's task.
     child_conditions = [*conditions.combined(), of_parent]
     if before is not None:
         child_conditions.append(("c.child_id < %s", [before]))
@@ -95,7 +92,6 @@ def _page_of_children(
 
 
 def _until_results_fill_page(children: Sequence[tuple[str, int]]) -> list[str]:
-    """Takes the ID and the result's size of each child, and returns the IDs up to the one that fills the page."""
     child_ids = []
     bytes_left = CHILD_RESULTS_BYTES_MAX
     for child_id, result_bytes in children:
@@ -109,7 +105,6 @@ def _until_results_fill_page(children: Sequence[tuple[str, int]]) -> list[str]:
 def _page_of_sequence(
     tx: Tx, sequence: str, wanted: TaskFilter, conditions: Conditions, *, limit: int, after: str | None
 ) -> tuple[list[str], str | None]:
-    """Returns the IDs of a sequence's matching tasks, head first, and the position to continue after."""
     task_conditions = conditions.combined()
     if wanted.tag is not None:
         task_conditions.append(has_tag(wanted.tag))

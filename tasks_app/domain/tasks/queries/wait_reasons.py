@@ -1,11 +1,6 @@
 """Explains why a task is waiting: the first claim condition that is not met, and when or how it will be met.
 
-`explain` checks, in this order, the task's sequence, its time (`by_time`), the pauses and limits (`by_conditions`), and
-the workers' slots (`by_slots`). Each check returns a reason or None. If none stops the task, `explain` counts the tasks
-ahead of it. The three named checks get their inputs as arguments, so that `ready_reasons.py` can use them for lists.
-
-An attempt can end by suspending its task, for example until a signal arrives. The task's *wait row*, `task.wait`, then
-says what it waits for. The row stays after the wait is over, until the next suspension replaces it.
+The checks get their inputs as arguments, so that `ready_reasons.py` can use them for lists.
 
 The rows are read separately and without locks, so the result may be out of date. Use it only for display.
 """
@@ -87,7 +82,7 @@ class ClaimConditions:
 
     now_us: int
     pause: HandlerPause | None  # of its handler
-    key_gate: KeyGate | None  # the limits of its fairness key, and how far they are used; None without a key
+    key_gate: KeyGate | None  # of its fairness key
     workers: Sequence[Worker] | None  # those that can run it; None if no lookup of workers is registered
 
 
@@ -109,13 +104,11 @@ def connected_workers(*namespace_ids: str) -> Sequence[Worker] | None:
 
 
 def workers_per_queue(*namespace_ids: str) -> Counter[str]:
-    """Counts the connected workers that take tasks from each queue of the namespaces."""
     workers = connected_workers(*namespace_ids) or ()
     return Counter(queue_id for worker in workers for queue_id in worker.queue_ids)
 
 
 def has_worker(namespace_id: str, queue_id: str) -> bool:
-    """Whether a connected worker takes tasks from the queue."""
     return queue_id in workers_per_queue(namespace_id)
 
 
@@ -159,8 +152,6 @@ def by_conditions(task: Task, conditions: ClaimConditions) -> Waiting | None:
     if pause is not None:
         return pause
 
-    # The rank of the fairness key's reason depends on what it is: a pause comes before the queue's hold, a hold comes
-    # after it, and a limit or start rate comes after the lack of a compatible worker.
     by_key = _by_fairness_key(task, conditions.key_gate, now_us)
     if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
         return by_key
@@ -180,8 +171,7 @@ def by_time(task: Task, now_us: int) -> Waiting | None:
     """Returns the reason of a task that is not due yet, or that a worker has yielded for a while."""
     now = to_datetime(now_us)
     if task.available_at > now:
-        # A task in the lane BACK_OFF waits for a retry or has snoozed. It may have a wait row too, but these two
-        # cases have reasons of their own, so the row is ignored.
+        # A retry or a snooze, in the lane BACK_OFF, has a reason of its own, so its wait row is ignored.
         wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
         # A row that an earlier attempt wrote belongs to a wait that is over.
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
@@ -209,12 +199,10 @@ def _by_queue_hold(task: Task, now_us: int) -> Waiting | None:
 
 
 def compatible_workers(task: Task, workers: Sequence[Worker] | None) -> list[Worker] | None:
-    """Returns those of the `connected_workers` that can run the task."""
     return None if workers is None else [worker for worker in workers if _can_run(worker, task)]
 
 
 def _needs_of(task: Task) -> dict[str, str]:
-    """Returns what a worker must support to run the task."""
     needs = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
     if task.resource is not None:
         needs["resource_key"] = task.resource.resource_key
@@ -224,7 +212,6 @@ def _needs_of(task: Task) -> dict[str, str]:
 
 
 def _behind_others(task: Task) -> Waiting:
-    """Returns the task's place in its queue, which is the reason if there is no other."""
     with reading() as tx:
         ahead = _ahead(tx, task)
     place: dict[str, Any] = {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX}
@@ -252,11 +239,9 @@ def _is_snoozed(task: Task) -> bool:
 
 
 def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
-    """Returns what a suspended task waits for: a time, signals or children."""
     detail: dict[str, Any] = {}
     if wait.until is not None:
-        # The task can resume later than it asked to, at `available_at`. That happens if its worker has postponed it,
-        # or if Orbit slows it down because it keeps restarting without progress.
+        # A postponed or throttled task resumes later than it asked to.
         detail["until"] = format_rfc3339(max(wait.until, task.available_at))
     signals = json.loads(wait.signals)
     if signals:
@@ -311,7 +296,6 @@ def _by_fairness_key(task: Task, gate: KeyGate | None, now_us: int) -> Waiting |
 
 
 def _by_limits(task: Task, now_us: int) -> Waiting | None:
-    """Returns the running limit, resource key or start rate that keeps the task from starting, if any."""
     application, queue = _gate_of(task.application), _gate_of(task.queue)
     for reason, gate in ((Reason.APPLICATION_LIMIT, application), (Reason.QUEUE_LIMIT, queue)):
         if gate.is_full:
@@ -326,14 +310,12 @@ def _by_limits(task: Task, now_us: int) -> Waiting | None:
 
 
 def _with_holders(task: Task, waiting: Waiting) -> Waiting:
-    """Adds the first tasks that hold the task's resource key to the reason."""
     holders = Task.objects.filter(resource=task.resource, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
     holder_ids = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
     return Waiting(waiting.reason, {**waiting.detail, "holders": holder_ids})
 
 
 def _gate_of(row: Application | Queue) -> Gate:
-    """Returns the row's limit on running tasks, its count of them, and the `budget` of starts under its start rate."""
     return Gate(row.max_running, row.running, budget_of(row))
 
 
@@ -347,7 +329,6 @@ def _can_run(worker: Worker, task: Task) -> bool:
 
 
 def _has_recorded_steps(task: Task) -> bool:
-    """Whether the task has begun or completed a step. The lower values of `Steps` are NONE and SIGNALS."""
     return bool(task.steps >= Steps.RECORDED)
 
 
@@ -385,7 +366,6 @@ def _ahead(tx: Tx, task: Task) -> int:
     key_order = tx.dialect.null_order("fairness_key") if counts_within_key else ""
     hint = tx.dialect.force_index(index)
     in_lane = f"orbit_task{hint} WHERE queue_id = %s AND state = %s{same_key} AND lane = %s"
-    # This condition selects the tasks that precede `place` in the dispatch order.
     before = (
         "(tier < %s OR (tier = %s AND (dispatch_at < %s OR (dispatch_at = %s"
         " AND (available_at < %s OR (available_at = %s AND task_id < %s))))))"
@@ -418,7 +398,6 @@ def _ahead(tx: Tx, task: Task) -> int:
 
 
 def _same_key_condition(task: Task) -> tuple[str, list[str]]:
-    """Returns the SQL and parameters that select the task's fairness key. Both are empty if its queue has no keys."""
     if task.fairness_key is not None:
         return " AND fairness_key = %s", [task.fairness_key]
     if task.queue.has_fairness_keys:

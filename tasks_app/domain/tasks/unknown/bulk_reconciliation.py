@@ -1,10 +1,4 @@
-"""Applies one decision to the UNKNOWN tasks of a selection, which the operator has not looked at one by one.
-
-The API and bulk operations call `resolve` for each task. It refuses a task that needs individual attention.
-
-An *open step* is a step that must not run twice, and that has begun without a known outcome. A *late report* is an
-outcome that a worker sent after its lease had expired.
-"""
+"""Applies one decision to a selection of UNKNOWN tasks, and refuses those that need individual attention."""
 
 import json
 from functools import partial
@@ -61,11 +55,7 @@ def _require_suitable(task: Task, decision: Decision) -> None:
 
 
 def _has_reported_success(task: Task) -> bool:
-    """Whether the last attempt reported a success after its lease had expired.
-
-    Such a report decides the task only if its worker asks for that. Otherwise it is kept as evidence, which only the
-    task's page shows, so the operator may not have seen it.
-    """
+    """Only the task's page shows a late report, so the operator may not have seen it."""
     reports = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).values_list("late_report", flat=True)
     # `parse_int=str` is needed because a result may have more digits than `int` accepts.
     return any(json.loads(report, parse_int=str)["outcome"] == Report.SUCCEEDED.value for report in reports if report)

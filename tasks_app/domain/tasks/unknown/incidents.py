@@ -2,9 +2,6 @@
 
 Incidents are computed from the tasks and their last attempts, so the transaction that ends a task writes nothing for
 them. An incident ends when its last task is resolved.
-
-The API, the admin site and alerts list them. A task's `needs_person` says that an operator must resolve it. That is
-the case unless workers are being asked about its outcome (`inquiries/`).
 """
 
 import hashlib
@@ -76,8 +73,6 @@ class UnknownTask:
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """The UNKNOWN tasks that have the same `incident_id`."""
-
     incident_id: str
     namespace_id: str
     cause: Cause
@@ -120,16 +115,14 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
 
     The default, "", sorts before every ID. With None, nothing is yielded.
     """
-    # `attention` is a generated column that repeats this state, so that a small index can list these tasks.
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
-    unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))  # No final state: only unfinished tasks.
+    unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
     # `starts` is the relation from a task to its attempts.
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
     columns += ["needs_person", "inquiry__due_at", "inquiry__asked_at", "loss", "is_sensitive"]
     annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
-    # `loss` is the error of the last attempt, and is read only if that attempt was lost.
     annotated = annotated.annotate(loss=Case(When(last__state=AttemptState.LOST, then=F("last__error"))))
     rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:

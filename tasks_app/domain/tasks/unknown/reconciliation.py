@@ -1,8 +1,6 @@
 """Applies an operator's or a worker's decision about a task whose outcome is UNKNOWN.
 
-`reconcile` takes an operator's decision, and `inquiries/` calls `decide` with a worker's. A task has an *open step* if
-it was interrupted in a step that must not run twice. CONTINUE says that this step completed, and RETRY that it had no
-effect. `correct_step` replaces a result that an operator entered for such a step.
+For a task with an open step, CONTINUE says that this step completed, and RETRY that it had no effect.
 """
 
 import json
@@ -142,7 +140,7 @@ def _require_open_step(principal: Principal, task_id: str, name: str | None) -> 
 
 
 def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tuple[TaskState, dict[str, Any]]:
-    """Returns the state that the decision leads to, and the columns that change with it. Resolves any open step."""
+    """Returns the new state and the columns that change with it. Resolves any open step."""
     if verdict.ending is not None:
         return verdict.ending, {}
     if verdict.decision is Decision.FAILED:
@@ -157,9 +155,8 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
 def _outcome_of_rerun(
     ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor, changes: dict[str, Any]
 ) -> tuple[TaskState, dict[str, Any]]:
-    """Continues `_outcome` for RETRY and CONTINUE, and adds to its `changes`.
+    """Makes the task READY, unless a cancel, a newer debounced call or its deadline came while it was UNKNOWN.
 
-    The task becomes READY, unless a cancel, a newer debounced call or its deadline came while the outcome was unknown.
     An operator's decision overrides the deadline.
     """
     step_changes = _resolve_open_step(ledger, row, verdict, actor)
@@ -182,7 +179,7 @@ def _outcome_of_rerun(
     else:  # The task gets at least one more attempt.
         changes["max_attempts"] = max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):
-        changes["deadline_at"] = None  # the decision overrides a deadline that passed while the outcome was unknown
+        changes["deadline_at"] = None
     return TaskState.READY, changes
 
 
@@ -198,12 +195,11 @@ def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Ac
     else:
         undone = task_steps.put(step.name, StepState.UNDONE, None)
         undone.decided_by = None
-    # `write` adds the step to the ledger, and returns the changed columns by task ID.
     return steps.write(ledger, [task_steps])[row.task_id]
 
 
 def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: str | None) -> None:
-    """Marks a step as done. `operator` is None for a worker's result. Raises FailedPrecondition at a limit."""
+    """`operator` is None for a worker's result."""
     try:
         step = task_steps.put(name, StepState.DONE, result)
     except steps.StepRefused as refused:

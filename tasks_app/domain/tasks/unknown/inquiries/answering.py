@@ -1,17 +1,10 @@
 """Applies a worker's answer to an inquiry: reconciles the task, or schedules the next question.
 
-An inquiry asks workers whether the work of an UNKNOWN task, or of its open step, was done. A worker answers from the
-task's `reconcile` function, or from the completion record of an atomic task. The *finding* in its reply decides:
-
 - DONE: the task succeeds, or continues after its step.
 - FAILED: the task fails.
-- NOT_DONE: the task runs again. If it was about to end when the inquiry was opened, it gets that final state instead
-  (the inquiry's `ending`). This finding counts only from `conclusive_at` on. Before that time, the lost attempt may
-  still be running, or one of its requests may still be on its way.
-- UNDECIDED: the reply is recorded, and the inquiry is asked again. The same happens if the reply has a `fault`, a
-  reason why Orbit cannot accept it.
-
-An inquiry can be asked several times, and a `Call` identifies each time (`asking.py`).
+- NOT_DONE: the task runs again, or gets the inquiry's `ending`. This finding counts only from `conclusive_at` on.
+  Before that, the lost attempt may still be running, or one of its requests may still be on its way.
+- UNDECIDED: the inquiry is asked again. The same happens if the reply has a `fault`.
 """
 
 import json
@@ -48,8 +41,7 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
     def run(tx: Tx) -> Answered:
         reload_principal(tx, respondent.credential_id).require(Action.WORKERS_CONSUME)
         own = Inquiry.objects.filter(pk=reply.task_id, queue_id__in=respondent.queue_ids)
-        # The first read keeps a worker from locking a task outside its queues. The inquiry is read again under the
-        # lock.
+        # The first read keeps a worker from locking a task outside its queues.
         row = lock(tx, [reply.task_id]).get(reply.task_id) if own.exists() else None
         inquiry = own.first()
         if row is None or inquiry is None or not _was_asked(inquiry, row, respondent, reply.call):
@@ -60,7 +52,6 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
 
 
 def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Call) -> bool:
-    """Whether the call belongs to this inquiry and this revision of the task, and the worker may answer it."""
     return (
         inquiry.asked_at is not None
         and inquiry.kind != InquiryKind.RESTORED  # This kind changes when it is first asked, so it was not asked.
@@ -71,32 +62,25 @@ def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Cal
 
 
 def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply: Reply) -> Answered:
-    """Reconciles the task if the reply is conclusive, and otherwise only records the reply."""
     if reply.fault is not None or reply.finding is Finding.UNDECIDED:
         return _record(tx, inquiry, reply)
     if reply.finding is Finding.NOT_DONE:
         began_at = to_datetime(reply.call.began_at)
         if began_at < inquiry.conclusive_at:  # The lost attempt could still do the work after this check.
             return _record(tx, inquiry, reply)
-        # NOT_DONE makes the task run again, unless it has a deferred ending, was canceled or has expired.
         restarts = inquiry.ending is None and row.cancel_requested_at is None and not row.is_past_deadline(tx.now_us)
-        # A restart is refused if an ancestor was canceled, or if inquiries have restarted this work too often.
         if restarts and (_has_canceled_ancestor(row) or not _use_retry(inquiry)):
             inquiry.due_at = None  # Stop asking, and leave the task to an operator.
             return _record(tx, inquiry, reply)
     actor = Actor(ActorKind.CREDENTIAL, respondent.credential_id)
     try:
-        decide(tx, row, _verdict(inquiry, reply, respondent.worker_name), actor)  # moves the task out of UNKNOWN
+        decide(tx, row, _verdict(inquiry, reply, respondent.worker_name), actor)
     except FailedPrecondition as step_limit:  # For example, the result exceeds the limits on steps.
         return _record(tx, inquiry, replace(reply, fault=step_limit))
     return Answered(Answer.COMMITTED, row)
 
 
 def _verdict(inquiry: Inquiry, reply: Reply, worker_name: str) -> Verdict:
-    """Returns the decision that a conclusive reply leads to.
-
-    If the work was not done, the task runs again, or gets the final state that was deferred until this check.
-    """
     reason = f"Worker {worker_name} checked the outcome: {reply.finding.label}."
     if reply.finding is Finding.DONE:
         decision = Decision.SUCCEEDED if inquiry.step is None else Decision.CONTINUE
@@ -105,7 +89,6 @@ def _verdict(inquiry: Inquiry, reply: Reply, worker_name: str) -> Verdict:
         error = None if reply.error is None else astuple(reply.error)
         return Verdict(Decision.FAILED, reason, error=error, source=Source.INQUIRY)
     ending = None if inquiry.ending is None else TaskState(inquiry.ending)
-    # If there is an `ending`, it sets the task's state, and the decision only appears in the event and the audit log.
     decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY
     return Verdict(decision, reason, source=Source.INQUIRY, ending=ending)
 

@@ -1,7 +1,6 @@
 """Finds the inquiries that are due, and leases them to workers.
 
-An *inquiry* asks whether the work of an UNKNOWN task, or of its open step, was done. A worker's connection calls
-`take`. Leasing an inquiry moves its `due_at` ahead, so it is asked again if no answer arrives (`answering.py`).
+Leasing an inquiry moves its `due_at` ahead, so it is asked again if no answer arrives.
 """
 
 from dataclasses import dataclass
@@ -29,7 +28,7 @@ _CANDIDATES = 16
 class Question:
     """A leased inquiry, with what a worker needs to answer it."""
 
-    call: Call  # identifies this time of asking; the worker's answer repeats it
+    call: Call
     kind: InquiryKind
     about: Offer  # the task
     attempt_id: str | None  # of the task's last attempt, if one is recorded
@@ -64,7 +63,6 @@ def take(respondent: Respondent) -> Question | None:
 
 
 def due_subjects(tx: Tx) -> frozenset[Subject]:
-    """Returns the combinations of queue, handler and kind that have a due inquiry."""
     return frozenset(map(Subject._make, _due(tx).values_list("queue_id", "handler_ref", "kind").distinct()))
 
 
@@ -88,8 +86,7 @@ def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
 def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
     """Records that the inquiry is being asked now, and when to ask again if no answer arrives.
 
-    An inquiry of the kind RESTORED does not know whether the task is atomic or has a reconcile function. It takes its
-    real kind and its waiting time from what this worker declares for the handler.
+    A RESTORED inquiry takes its real kind and its waiting time from what this worker declares for the handler.
     """
     declared = respondent.handlers[inquiry.handler_ref]
     if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:
@@ -114,7 +111,6 @@ def _question(inquiry: Inquiry, row: TaskRow, call: Call) -> Question:
 
 
 def _as_offer(row: TaskRow) -> Offer:
-    """Returns the task with its payload, in the form in which workers receive tasks."""
     task = Task.objects.select_related("resource").get(pk=row.task_id)
     resource_key = None if task.resource is None else task.resource.resource_key
     parent_queue_id = None

@@ -2,9 +2,6 @@
 
 This runs after the report was answered LOST, in transactions of its own, so it does not slow timely reports. The
 worker gets its reply only afterwards, and sends the report again if the server fails in between.
-
-An answer of LOST tells a worker that its attempt no longer owns the task. An *open step* is a step that must not run
-twice, and that has begun without a known outcome.
 """
 
 from collections.abc import Sequence
@@ -35,11 +32,11 @@ def expire_leases(attempts: Sequence[AttemptRef]) -> set[str]:
     def run(tx: Tx) -> set[str]:
         rows = lock(tx, {ref.task_id for ref in attempts})
         ledger = Ledger(tx)
-        declarations = Declarations(tx, rows.values())  # which attempts are atomic or can be reconciled
+        declarations = Declarations(tx, rows.values())
         for ref in attempts:
             row = rows.get(ref.task_id)
             if row is not None and row.is_held_by(ref, TaskState.RUNNING) and not row.has_lease(tx.now_us):
-                expire_lease(ledger, row, declarations)  # The task is retried, fails or becomes UNKNOWN.
+                expire_lease(ledger, row, declarations)
         ledger.flush()
         # A report counts only if its fencing token is still the task's, so that no later claim has taken place.
         newest = {(row.task_id, row.fencing_token) for row in rows.values() if row.state in _DECIDABLE}
@@ -98,7 +95,6 @@ def _lock_if_newest(tx: Tx, ref: AttemptRef) -> TaskRow | None:
 
 
 def _decide(tx: Tx, row: TaskRow, worker: Starter, result: str | None, *, step: str | None = None) -> None:
-    """Records the success of the task, or with `step` that of its open step, after which the task continues."""
     decision = Decision.SUCCEEDED if step is None else Decision.CONTINUE
     reason = f"Worker {worker.worker_name} reported success after attempt {row.attempts} had ended."
     verdict = Verdict(decision, reason, result=result, step=step, source=Source.LATE_RESULT)

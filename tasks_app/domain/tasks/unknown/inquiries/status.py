@@ -1,7 +1,4 @@
-"""Tells UNKNOWN tasks that workers are resolving from those that need an operator.
-
-Workers resolve a task by answering its *inquiry*, the question whether its work was done.
-"""
+"""Tells UNKNOWN tasks that workers are resolving from those that need an operator."""
 
 from django.db.models import Exists, F, OuterRef, Q
 

@@ -1,8 +1,7 @@
 """Closes the inquiries about restored tasks whose handlers have neither a reconcile function nor completion records.
 
-After a restore from a backup, an *inquiry* asks workers whether a task's work was done in the meantime. For these
-handlers, no worker can tell. The backup does not say which handlers they are, so a server finds out from the workers
-that connect to it.
+No worker can answer these. The backup does not say which handlers they are, so a server finds out from the workers that
+connect to it.
 """
 
 from collections.abc import Iterable
@@ -37,7 +36,6 @@ def close_some(subjects: Iterable[Subject]) -> None:
 
 
 def _open_inquiries() -> QuerySet[Inquiry]:
-    """Returns the inquiries about restored tasks that are still to be asked. A closed one has no `due_at`."""
     return Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__isnull=False)
 
 
@@ -51,7 +49,6 @@ def _task_ids(subject: Subject) -> list[str]:
 def _close(tx: Tx, *, task_id: str) -> None:
     row = lock(tx, [task_id], skip_locked=True).get(task_id)
     inquiry = _open_inquiries().filter(pk=task_id).first()
-    # `close_if_decided` closes the inquiry, and returns True, if the task was resolved in another way.
     if row is None or inquiry is None or close_if_decided(tx, inquiry):
         return
     if inquiry.ending is None:
@@ -59,6 +56,5 @@ def _close(tx: Tx, *, task_id: str) -> None:
         Inquiry.objects.filter(pk=task_id).update(due_at=None, asked_at=tx.now_us)
     else:
         ending = TaskState(inquiry.ending)
-        # `ending` sets the task's state. The decision only appears in the event and the audit log.
         decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY
         decide(tx, row, Verdict(decision, _REASON, source=Source.INQUIRY, ending=ending), SYSTEM)

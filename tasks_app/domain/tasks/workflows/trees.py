@@ -147,9 +147,11 @@ def cancel_tasks(
         outcomes = [done.outcomes[member] for member in chain]
         named.outcomes[task_id] = next((outcome for outcome in _INCOMPLETE if outcome in outcomes), outcomes[-1])
         errors = [done.errors[member] for member in chain if member in done.errors]
+        # Only a complete walk shows that a tree has nothing to cancel.
+        found_nothing = named.outcomes[task_id] not in _INCOMPLETE and done.reached.isdisjoint(chain)
         if errors:
             named.errors[task_id] = errors[-1]
-        elif cancels[task_id].requires_unfinished and chain[-1] in done.too_late and done.reached.isdisjoint(chain):
+        elif cancels[task_id].requires_unfinished and chain[-1] in done.too_late and found_nothing:
             named.errors[task_id] = done.too_late[chain[-1]]
         for member in done.refused.keys() & chain:
             named.refused.setdefault(task_id, set()).update(done.refused[member])

@@ -66,3 +66,32 @@ def test_a_small_tree_does_not_wait_for_a_large_one(tenant, parent):
     done = cancel_briefly(tenant, parent, f.id_of(small))
 
     assert f.state(child) is f.TaskState.CANCELED and done.outcomes[parent] is Outcome.UNFINISHED
+
+
+def cancel_unfinished_in_turns(tenant, *task_ids):
+    """Repeats the cancels as a relay does, and returns the errors."""
+    cancel, errors = Cancel(SYSTEM, scope=Scope.TREE, requires_unfinished=True), {}
+    while task_ids:
+        done = trees.cancel_tasks(tenant.principal, dict.fromkeys(task_ids, cancel), is_over=lambda: True)
+        errors |= done.errors
+        task_ids = [task_id for task_id in done.task_ids(Outcome.UNFINISHED) if task_id not in errors]
+    return errors
+
+
+def ended_parent(tenant, *, is_nested=False):
+    queue_id = f.make_queue(tenant)
+    offer = f.running(tenant)
+    ancestors = [offer, f.running(tenant, **f.child_of(offer))] if is_nested else [offer]
+    f.submit_many(tenant, 6, queue_id=queue_id, **f.child_of(ancestors[-1]))
+    for ancestor in ancestors:
+        f.finish(ancestor)
+    return f.id_of(offer)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_tree_is_not_refused_as_ended_before_its_walk_is_complete(tenant, monkeypatch, is_nested):
+    monkeypatch.setattr(trees, "BATCH_TASKS_MAX", 2)
+    parents = ended_parent(tenant), ended_parent(tenant, is_nested=is_nested)
+
+    assert cancel_unfinished_in_turns(tenant, *parents) == {}
+    assert not Task.objects.filter(finished_at=None).exists()

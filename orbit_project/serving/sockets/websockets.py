@@ -11,6 +11,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Any
 
+from autobahn.util import encode_truncate
 from daphne.ws_protocol import WebSocketFactory, WebSocketProtocol
 
 from orbit_project.serving import server_limits, telemetry
@@ -239,7 +240,7 @@ class OrbitWebSocket(WebSocketProtocol):
             self._refuse_handshake(refusals.of_handshake(code, reason))
             self.server.protocol_disconnected(self)
         else:
-            reason_bytes = (reason or "").encode()[:_CLOSE_REASON_BYTES_MAX]
+            reason_bytes = encode_truncate(reason or "", _CLOSE_REASON_BYTES_MAX)
             self.sendCloseFrame(code=code or _CLOSE_NORMAL, reasonUtf8=reason_bytes or None)
 
     def handle_exception(self, exception: BaseException) -> None:

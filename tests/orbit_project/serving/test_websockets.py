@@ -116,6 +116,10 @@ def test_application_closes_with_any_code_and_reason(node: TinyNode, code: int) 
     assert read_close(opened(node, f"/v1/close/{code}").send(frame(b"go"))) == Close(code, "asked")
 
 
+def test_a_long_reason_is_cut_between_characters(node: TinyNode) -> None:
+    assert read_close(opened(node, "/v1/close-at-length/4400").send(frame(b"go"))) == Close(4400, "é" * 61)
+
+
 # -- Silence and pings (monotonic, by whole frames)
 
 

@@ -172,6 +172,8 @@ async def websocket(scope: dict[str, Any], receive: Any, send: Any) -> None:
     while (message := await receive())["type"] != "websocket.disconnect":
         if kind == "close":
             await send({"type": "websocket.close", "code": int(argument), "reason": "asked"})
+        elif kind == "close-at-length":
+            await send({"type": "websocket.close", "code": int(argument), "reason": "é" * 100})
         elif kind == "client":
             await send({"type": "websocket.send", "text": f"{scope['scheme']} {scope['client'][0]}"})
         elif kind == "headers":

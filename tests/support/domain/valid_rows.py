@@ -30,6 +30,9 @@ VALID: dict[type[models.Model], Row] = {
         "head_position": 7, "last_position": 7,
     },
     orbit.SequencePlace: {"task_id": an_id(5), "sequence_id": an_id(16), "position": 7},
+    orbit.SchedulePosition: {
+        "schedule_id": an_id(17), "outbox_id": an_id(18), "outbox_position": 0, "written_at": AT, "updated_at": AT,
+    },
     orbit.Namespace: {
         "namespace_id": an_id(2), "application_id": an_id(1), "name": "ns", "environment": "test", "policy": "AGED",
         "created_at": AT,

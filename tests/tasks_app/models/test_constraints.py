@@ -67,6 +67,7 @@ BROKEN: dict[str, list[Row]] = {
     "sequence_head_not_after_last": [{"head_position": 8}, {"head_id": "", "head_position": 9}],
     "sequence_halted_only_with_head": [{"head_id": "", "halted_at": AT}],
     "place_position_positive": [{"position": 0}],
+    "schedule_position_not_negative": [{"outbox_position": -1}],
     "webhook_failures_not_negative": [{"failures": -1}],
     "queue_revision_positive": [{"revision": 0}],
     "queue_weight_in_range": [{"weight": 0}, {"weight": 101}],

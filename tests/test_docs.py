@@ -51,7 +51,7 @@ def test_http_api_page_lists_every_endpoint():
         for method in methods
     }
     listed = {
-        (path.strip("`"), method) for path, methods, _ in _rows(HTTP_API, "Endpoints") for method in methods.split()
+        (path.strip("`"), method) for path, methods, *_ in _rows(HTTP_API, "Endpoints") for method in methods.split()
     }
 
     assert listed == described

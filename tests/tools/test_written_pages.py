@@ -3,6 +3,6 @@
 from tools.pages import pages
 
 
-def test_the_settings_page_matches_the_declared_settings():
+def test_the_generated_lists_match_the_code():
     for page, text in pages().items():
-        assert page.read_text() == text, "run `make docs`"
+        assert page.read_text() == text, "run `make settings-page`"

@@ -94,7 +94,7 @@ _Get = TypeVar("_Get")
 
 
 class Reference(models.ForeignKey[_Set, _Get]):
-    """A foreign key with no database constraint (docs/internals/decisions/locks.md) and, by default, no index."""
+    """A foreign key with no constraint (docs/internals/decisions/transactions.md) and, by default, no index."""
 
     def __init__(self, to: Any, *, db_index: bool = False, **kwargs: Any) -> None:
         kwargs.update(on_delete=models.DO_NOTHING, db_constraint=False)

@@ -45,7 +45,7 @@ assert all(not TRANSITIONS[end] for end in FINAL_STATES)
 
 
 class Lane(models.IntegerChoices):
-    """The part of the claim index that a waiting task is in (docs/internals/decisions/claim-index.md).
+    """The part of the claim index that a waiting task is in (docs/internals/decisions/dispatch.md).
 
     Claims take READY tasks only from OPEN and KEYED.
 

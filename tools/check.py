@@ -34,7 +34,7 @@ CHECKS = (
     Check("lint", (RUFF, "check", "."), "make format, then fix the remaining errors by hand"),
     Check("layout", (RUFF, "format", "--check", "."), "make format"),
     Check("layers", (LINT_IMPORTS,), "fix the import, or change the contract in .importlinter and say why"),
-    Check("engines", (PYTHON, "-m", "tools.engine_branches"), "see docs/internals/decisions/engines.md"),
+    Check("engines", (PYTHON, "-m", "tools.engine_branches"), "see docs/internals/decisions/transactions.md"),
     Check("types", (MYPY,), "fix the type errors in the log"),
     Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "fix the type errors in the log", folder="sdk"),
     Check("typed tasks", (PYTHON, "-m", "tools.typed_programs"), "fix the SDK's types or tests/typed_programs"),

@@ -1,4 +1,4 @@
-"""Decides when a server may stop polling for events (docs/internals/decisions/notifications.md).
+"""Decides when a server may stop polling for events (docs/internals/decisions/dispatch.md).
 
 Polling the event table is wasteful while nothing happens, so on PostgreSQL a process announces its events with a
 notification. The *listener* (`orbit_project/serving/listener.py`) receives these and reports them here.

@@ -74,7 +74,7 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
                 # another writer, whatever the time-out.
                 "transaction_mode": "IMMEDIATE",
                 "timeout": time_limits.SQLITE_LOCK_SECONDS,
-                # Orbit's own foreign keys have no constraint on any engine (docs/internals/decisions/locks.md).
+                # Orbit's own foreign keys have no constraint on any engine (docs/internals/decisions/transactions.md).
                 "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; PRAGMA foreign_keys=OFF",
             },
         }

@@ -1,7 +1,7 @@
 """Authenticates the admin requests that a trusted Django project forwards for its users.
 
 The project signs each request with a key from `ORBIT.login_keys`. The signed *login* has the user, and the project's
-origin, prefix and time zone. See docs/internals/decisions/project-logins.md.
+origin, prefix and time zone. See docs/internals/decisions/server.md.
 """
 
 from collections.abc import Callable

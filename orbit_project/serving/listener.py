@@ -1,4 +1,4 @@
-"""Receives and sends a server's PostgreSQL notifications, in one thread (docs/internals/decisions/notifications.md).
+"""Receives and sends a server's PostgreSQL notifications, in one thread (docs/internals/decisions/dispatch.md).
 
 A notification tells the other servers that this one has committed events, so that they need not poll while idle. A
 server may rely on that only while notifications reach it, and while every live server sends them.

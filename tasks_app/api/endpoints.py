@@ -10,7 +10,7 @@ The checks run in a fixed order, and the first that fails decides the status:
     6. in the view: the object (404, 403), and then conflicts and limits (409, 429)
 
 `@operation` declares what a method needs. A method without it cannot be called: access is denied by default.
-`docs/internals/decisions/strict-json.md` says why the views use neither `request.data` nor serializers.
+`docs/internals/decisions/server.md` says why the views use neither `request.data` nor serializers.
 """
 
 import hashlib

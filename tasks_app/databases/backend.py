@@ -1,4 +1,4 @@
-"""The interface that each database engine's package implements (docs/internals/decisions/engines.md).
+"""The interface that each database engine's package implements (docs/internals/decisions/transactions.md).
 
 Every method except `Upkeep.warnings` is abstract, so that an engine cannot silently inherit the behavior of another.
 """

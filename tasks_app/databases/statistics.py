@@ -1,4 +1,4 @@
-"""Makes the query planner use current index statistics (docs/internals/decisions/statistics.md)."""
+"""Makes the query planner use current index statistics (docs/internals/decisions/indexes.md)."""
 
 from django.db import connection
 

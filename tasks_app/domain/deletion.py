@@ -1,4 +1,4 @@
-"""Deletes plans and queues. Their rows stay, because history refers to them (docs/internals/decisions/deleting.md).
+"""Deletes plans and queues. Their rows stay, because history refers to them (docs/internals/decisions/history.md).
 
 Both deletions lock the namespace first. So does every change that sets which queue a plan submits to, and so no plan
 can begin to use a queue while it is being deleted.

@@ -1,4 +1,4 @@
-"""The models of debounce groups (docs/internals/decisions/debounce.md), and of the order of changes of schedules."""
+"""The models of debounce groups (docs/internals/decisions/keys.md), and of the order of changes of schedules."""
 
 from django.db import models
 

@@ -1,6 +1,6 @@
 """Task counts of queues and applications, split over several rows so that processes do not wait for one lock.
 
-See docs/internals/decisions/count-parts.md.
+See docs/internals/decisions/transactions.md.
 """
 
 from typing import Any

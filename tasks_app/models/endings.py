@@ -1,4 +1,4 @@
-"""Models of the endings that wait for a worker's follow-up (docs/internals/decisions/endings.md)."""
+"""Models of the endings that wait for a worker's follow-up (docs/internals/decisions/workflows.md)."""
 
 from django.db import models
 

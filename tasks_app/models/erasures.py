@@ -1,4 +1,4 @@
-"""The model of pending erasures (docs/internals/decisions/sensitive-tasks.md)."""
+"""The model of pending erasures (docs/internals/decisions/history.md)."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""Models of fairness keys (docs/internals/decisions/fairness-keys.md).
+"""Models of fairness keys (docs/internals/decisions/keys.md).
 
 A task stores its key as text, so a key needs no row. Both tables are written only while the queue's row is locked.
 

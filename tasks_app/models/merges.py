@@ -1,4 +1,4 @@
-"""The calls that share one debounced or unique task (docs/internals/decisions/cancels.md)."""
+"""The calls that share one debounced or unique task (docs/internals/decisions/workflows.md)."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""What remains of the tasks that retention has deleted from a tree (docs/internals/decisions/retention.md)."""
+"""What remains of the tasks that retention has deleted from a tree (docs/internals/decisions/history.md)."""
 
 from django.db import models
 

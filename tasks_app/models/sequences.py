@@ -1,4 +1,4 @@
-"""The models of sequences (docs/internals/decisions/sequences.md)."""
+"""The models of sequences (docs/internals/decisions/keys.md)."""
 
 from django.db import models
 from django.db.models import F, Q

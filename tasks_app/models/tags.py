@@ -1,4 +1,4 @@
-"""The model of tags (docs/internals/decisions/tags.md)."""
+"""The model of tags (docs/internals/decisions/keys.md)."""
 
 from django.db import models
 

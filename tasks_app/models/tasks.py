@@ -235,7 +235,7 @@ class Task(models.Model):
         ]
         indexes = [
             # Lets a claim read tasks in order, with one seek per queue, lane and handler. See
-            # docs/internals/decisions/claim-index.md.
+            # docs/internals/decisions/dispatch.md.
             models.Index(fields=["queue", "state", "lane", "handler", *_CLAIM_ORDER], name="task_to_claim"),
             # Lets maintenance find the due tasks of each application, oldest first.
             models.Index(fields=["application", "wake_at"], name="task_to_wake"),
@@ -245,7 +245,7 @@ class Task(models.Model):
                 name="task_waiting_for_resource",
             ),
             # Counts the running tasks of a fairness key, and finds its ready tasks in order. See
-            # docs/internals/decisions/fairness-keys.md.
+            # docs/internals/decisions/keys.md.
             models.Index(
                 fields=["queue", "state", "fairness_key", "lane", "handler", *_CLAIM_ORDER], name="task_of_fairness_key"
             ),

@@ -28,7 +28,7 @@ class StartRated:
 class Application(StartRated, models.Model):
     """A tenant, with its quotas and their counters.
 
-    A transaction locks this row after all others (docs/internals/decisions/locks.md).
+    A transaction locks this row after all others (docs/internals/decisions/transactions.md).
     """
 
     application_id = IdField(primary_key=True, db_comment="32 hex digits")

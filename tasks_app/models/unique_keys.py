@@ -1,4 +1,4 @@
-"""The models of unique keys (docs/internals/decisions/unique-keys.md)."""
+"""The models of unique keys (docs/internals/decisions/keys.md)."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""Chooses which fairness keys of a queue get the free slots (docs/internals/decisions/fairness-keys.md).
+"""Chooses which fairness keys of a queue get the free slots (docs/internals/decisions/keys.md).
 
 Only the keys that have a task in the most urgent tier compete for a slot. It goes to the key with:
 

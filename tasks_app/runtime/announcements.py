@@ -1,4 +1,4 @@
-"""Tells the servers that this process has committed events (docs/internals/decisions/notifications.md)."""
+"""Tells the servers that this process has committed events (docs/internals/decisions/dispatch.md)."""
 
 import time
 from collections.abc import Callable, Iterator

@@ -3,7 +3,7 @@
     python -m tests.faults.clusters units --database mysql://…server-1/orbit --other mysql://…server-2/orbit
     python -m tests.faults.clusters moves --database mysql://…writer/orbit --credentials FILE --move COMMAND
 
-Exits with status 1 if a guarantee was violated. `docs/internals/decisions/clusters.md` describes the setup.
+Exits with status 1 if a guarantee was violated. `docs/internals/testing.md` describes the setup.
 """
 
 import argparse

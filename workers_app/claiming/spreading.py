@@ -1,7 +1,7 @@
 """Spreads a spike of tasks over the workers, by limiting each claim to its worker's share.
 
 If 20 slow tasks arrive for two workers with 20 free slots each, the first to claim takes 10 and leaves the rest.
-docs/internals/decisions/spreading.md gives the reasons.
+docs/internals/decisions/dispatch.md gives the reasons.
 
 Most claims take all their candidates without reading the peers' load. A claim reads it only for a *spike*, which is
 more tasks than the worker has finished in the last second, for tasks that it has left before, or for tasks that would

@@ -19,7 +19,7 @@ Only new work waits. Workers' reports never do, because leases and timeouts keep
 the tenant's next claims instead, which have a separate share. Sockets are always read, because behind a proxy the next
 request on a connection may be another tenant's.
 
-All code here runs on the event loop. docs/internals/decisions/fair-shares.md gives the reasons.
+All code here runs on the event loop. docs/internals/decisions/server.md gives the reasons.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Pushes events to the subscribers of `/v1/events/connect` (docs/internals/decisions/event-feed.md).
+"""Pushes events to the subscribers of `/v1/events/connect` (docs/internals/decisions/history.md).
 
 A *subscriber* is a WebSocket client that receives a namespace's feed, and perhaps the *depths* (backlogs) of some
 queues. The feed's *entries* are the events of tasks and the statuses of operation intents. A subscriber's *place* is a

@@ -1,4 +1,4 @@
-"""Lets ordered reads skip the dead rows that an old snapshot keeps (docs/internals/decisions/old-snapshots.md).
+"""Lets ordered reads skip the dead rows that an old snapshot keeps (docs/internals/decisions/indexes.md).
 
 While a dump or a report holds a snapshot, PostgreSQL keeps every row version that has ended since. Those dead rows pile
 up at the start of the index ranges that Orbit polls, and each poll would have to pass them all.

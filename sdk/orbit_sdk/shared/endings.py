@@ -1,4 +1,4 @@
-"""The kinds and limits of recorded endings, which servers and workers share (docs/internals/decisions/endings.md)."""
+"""The kinds and limits of recorded endings, which servers and workers share (docs/internals/decisions/workflows.md)."""
 
 import enum
 from datetime import timedelta

@@ -5,7 +5,7 @@ each tag of each task, also has copies of the task's final state and handler, an
 
 A search has two steps. `TagIndex.seeks` chooses the index ranges to read: one for each wanted final state and handler.
 `ids_query` then reads one page from each range, in the order of task IDs, and merges the pages. In the SQL, `g` is a
-row of the tag table, and `t` is its task. See docs/internals/decisions/tags.md.
+row of the tag table, and `t` is its task. See docs/internals/decisions/keys.md.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence

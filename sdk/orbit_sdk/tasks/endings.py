@@ -1,4 +1,4 @@
-"""Reads the endings that Orbit keeps for workers to follow up (docs/internals/decisions/endings.md).
+"""Reads the endings that Orbit keeps for workers to follow up (docs/internals/decisions/workflows.md).
 
 Orbit lists an ending until a worker *confirms* it, so a worker stores no position and a crash loses nothing. Several
 workers can get the same ending, so whatever follows it must be safe to repeat.

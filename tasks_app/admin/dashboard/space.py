@@ -1,6 +1,6 @@
 """The dashboard's report on the size of the database, and on whether retention keeps up.
 
-Both are measured when the page is viewed (docs/internals/decisions/retention.md). Retention runs only in a server with
+Both are measured when the page is viewed (docs/internals/decisions/history.md). Retention runs only in a server with
 the maintenance role, which periodically stores an *observation*. A recent one shows that such a server is running.
 """
 

@@ -2,7 +2,7 @@
 
 These are REST framework views, but they use neither `request.data` nor serializers. A payload is stored exactly as it
 was sent, and ordinary parsing turns `1.10` into `1.1`. It also hides duplicate keys, and a serializer ignores unknown
-fields and converts types, all of which Orbit refuses (docs/internals/decisions/strict-json.md).
+fields and converts types, all of which Orbit refuses (docs/internals/decisions/server.md).
 """
 
 import contextlib

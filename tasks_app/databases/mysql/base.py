@@ -5,8 +5,8 @@ so only COMMIT needs one of its own.
 
 It never uses START TRANSACTION in an autocommit session. Galera can roll a transaction back between two statements of
 one packet. The remaining statements would then commit on their own, and COMMIT would succeed
-(docs/internals/decisions/clusters.md). With autocommit off, the remaining statements run in a new transaction instead,
-and the packet ends in an error.
+(docs/internals/decisions/transactions.md). With autocommit off, the remaining statements run in a new transaction
+instead, and the packet ends in an error.
 
 A plain read outside a transaction is retried if its connection was lost, so that a server restart does not fail the
 next caller. A connection is discarded if its server is gone or refuses writes, and the next may reach another server.

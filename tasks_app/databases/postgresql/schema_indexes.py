@@ -1,4 +1,4 @@
-"""How PostgreSQL's indexes differ from the models' (docs/internals/decisions/statistics.md).
+"""How PostgreSQL's indexes differ from the models' (docs/internals/decisions/indexes.md).
 
 If the statistics lack a queue, tenant or state, the planner expects one row for it. All indexes then look equally good,
 so it may choose a bad one, and PostgreSQL has no index hints to prevent that.
@@ -26,7 +26,7 @@ _HINT_CONDITIONS: Final = {
 # would imply it, and the planner might then read the whole index to find the one row.
 CONDITIONS: Final = {
     **_HINT_CONDITIONS,  # The next three entries replace those of the same name, and extend their conditions.
-    # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
+    # These two are wide, so they leave out finished tasks (docs/internals/decisions/indexes.md).
     "task_to_claim": (
         f"{_HINT_CONDITIONS['task_to_claim']} AND state = ANY ('{{READY,RESERVED,RUNNING,SCHEDULED,UNKNOWN}}')"
     ),

@@ -1,4 +1,4 @@
-"""Keeps query plans good while tables outgrow their statistics (docs/internals/decisions/statistics.md)."""
+"""Keeps query plans good while tables outgrow their statistics (docs/internals/decisions/indexes.md)."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Lets several servers count a queue's tasks without competing for its row (docs/internals/decisions/count-parts.md).
+"""Lets several servers count a queue's tasks without competing for its row (docs/internals/decisions/transactions.md).
 
 A limit needs the whole count in one row, so setting one closes the parts. A queue has parts exactly when its
 `parts_folded_at` is set. Parts are added and removed only while the queue's row is locked. A periodic job

@@ -1,4 +1,4 @@
-"""Counts the tasks with one tag by state, in two queries (docs/internals/decisions/site-at-a-million.md).
+"""Counts the tasks with one tag by state, in two queries (docs/internals/decisions/indexes.md).
 
 The first query counts the rows of the tag index by their `final_state`. The index cannot tell the unfinished states
 apart, nor dead letters from other failed tasks. So the second query *inspects* those tasks, which is slower and has a

@@ -2,7 +2,7 @@
 
 A sensitive task's `Erasure` row says when to check it next. The ledger makes the check due when the task ends. A parent
 or a follow-up task may need the payload for longer, so the checks repeat at growing intervals. See
-docs/internals/decisions/sensitive-tasks.md.
+docs/internals/decisions/history.md.
 """
 
 import json

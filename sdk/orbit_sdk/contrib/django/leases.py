@@ -1,4 +1,4 @@
-"""Chooses the process that does a job which all instances share (docs/internals/decisions/shared-jobs.md).
+"""Chooses the process that does a job which all instances share (docs/internals/decisions/sdk.md).
 
 Each job has a `JobLease` row. The process named there is the *holder*, and the others are *standbys*. A standby takes
 the lease once it has not been renewed for one *term*. To spare the database needless writes, a holder renews only

@@ -90,7 +90,7 @@ class OutboxEntry(models.Model):
             ("operate_orbit", "Can use Orbit's admin site as an operator"),
             ("administer_orbit", "Can use Orbit's admin site as an admin"),
         ]
-        # PostgreSQL has smaller forms of these, and of the unique index (docs/internals/decisions/index-size.md).
+        # PostgreSQL has smaller forms of these, and of the unique index (docs/internals/decisions/indexes.md).
         indexes = [
             # For the relay's query: pending entries that are due, oldest first.
             models.Index(fields=["state", "next_attempt_at", "id"], name="orbit_outbox_due"),

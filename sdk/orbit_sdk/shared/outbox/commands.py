@@ -9,7 +9,7 @@ first page is full, the round also takes a page of later groups, and delivers th
 
 Ending a task can let another start, which a later page was to cancel. A group that continues beyond the page is the
 *cut group*, and Orbit may *defer* its cancels. They are sent again at the end of their group
-(docs/internals/decisions/cancels.md).
+(docs/internals/decisions/workflows.md).
 """
 
 import json

@@ -5,7 +5,7 @@ them. Their entries can then go too. But an outbox does not know how its tasks e
 
 So the relay sends Orbit the idempotency keys of the entries that are older than the period. Orbit answers with the keys
 that it *releases*, and the relay deletes those entries. The request also tells Orbit that the entries will not be sent
-again (docs/internals/decisions/retention.md). All other entries are deleted by their age alone.
+again (docs/internals/decisions/history.md). All other entries are deleted by their age alone.
 """
 
 import time

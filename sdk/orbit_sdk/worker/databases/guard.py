@@ -1,4 +1,4 @@
-"""Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/silence.md).
+"""Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/transactions.md).
 
 Django would keep using a useless session. The guard closes it and drains its pool, if any, so that Django connects
 again. It finds such a session in three ways:

@@ -1,4 +1,4 @@
-"""Ends a command that runs with `--burst` once nothing is due. See docs/internals/decisions/burst-mode.md.
+"""Ends a command that runs with `--burst` once nothing is due. See docs/internals/decisions/sdk.md.
 
 An idle worker does not show that the work is done. A task may still be in the outbox, or be due but not queued yet. A
 finished task may also need a follow-up task, which a background job has not submitted yet. So `Burst.run` polls:

@@ -1,7 +1,7 @@
 """Records the calls that share a debounced or unique task, so that a cancel of one leaves the task to the others.
 
 A cancel that reaches only some calls of a merge withdraws those, and ends the task only if no call is left
-(docs/internals/decisions/cancels.md).
+(docs/internals/decisions/workflows.md).
 """
 
 from collections.abc import Collection, Sequence

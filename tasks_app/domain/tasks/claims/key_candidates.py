@@ -1,4 +1,4 @@
-"""Finds a claim's candidates in a queue that has fairness keys (docs/internals/decisions/fairness-keys.md).
+"""Finds a claim's candidates in a queue that has fairness keys (docs/internals/decisions/keys.md).
 
 It reads the keys whose turn is next and their first tasks, and lets `rules/key_choice.py` order those. A claim of n
 tasks serves at most n keys, so its cost depends neither on the number of keys nor on their tasks.

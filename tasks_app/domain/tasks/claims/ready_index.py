@@ -1,4 +1,4 @@
-"""Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/claim-index.md)."""
+"""Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/dispatch.md)."""
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence

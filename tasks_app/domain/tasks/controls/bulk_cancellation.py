@@ -1,7 +1,7 @@
 """Cancels the tasks that match a filter, page by page, for the HTTP API. Every function here is safe to repeat.
 
 Canceling one task can let another start that is about to be canceled. So a cancel makes two passes over the matches
-(docs/internals/decisions/cancels.md). The first *defers* the tasks whose end would let another start, and the second
+(docs/internals/decisions/workflows.md). The first *defers* the tasks whose end would let another start, and the second
 cancels those.
 """
 

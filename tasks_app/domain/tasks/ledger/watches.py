@@ -1,7 +1,7 @@
 """Records the endings that workers follow up, and keeps each until one of them confirms it.
 
 Failures are recorded only for a handler that has a *watch*, a row that expires unless a worker renews it. The other
-kinds are always recorded (docs/internals/decisions/endings.md).
+kinds are always recorded (docs/internals/decisions/workflows.md).
 """
 
 from collections.abc import Collection, Mapping, Sequence

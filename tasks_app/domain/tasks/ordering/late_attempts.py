@@ -2,7 +2,7 @@
 
 The worker keeps renewing a late attempt. Each renewal is refused, but the attempt is *reported* as running for another
 lease period. Meanwhile, claims postpone its retry or replay, and it keeps its place in its sequence
-(docs/internals/decisions/sequences.md).
+(docs/internals/decisions/keys.md).
 
 Most late attempts must stop at once. A Celery task may continue if nothing would repeat or reconcile its work.
 """

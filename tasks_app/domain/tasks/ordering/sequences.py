@@ -1,4 +1,4 @@
-"""Moves sequences forward when their tasks end (docs/internals/decisions/sequences.md).
+"""Moves sequences forward when their tasks end (docs/internals/decisions/keys.md).
 
 If the next head cannot be woken yet, the sequence gets a `recheck_at` for `sweeps/sequence_rechecks.py`.
 

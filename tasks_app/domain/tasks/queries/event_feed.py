@@ -2,7 +2,7 @@
 
 An event gets its position after it is committed. The next reader of the feed assigns it while locking the namespace's
 `EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
-is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
+is still read, however long its transaction was open (docs/internals/decisions/history.md).
 
 To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. The *head* is
 the last position assigned.

@@ -1,4 +1,4 @@
-"""Finds the tasks with a tag, and records their endings in its index (docs/internals/decisions/tags.md).
+"""Finds the tasks with a tag, and records their endings in its index (docs/internals/decisions/keys.md).
 
 `orbit_task_tag` has one row for each tag of a task. Its `final_state` is `NOT_ENDED` until the task ends.
 """

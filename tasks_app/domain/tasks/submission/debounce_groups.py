@@ -5,7 +5,7 @@ A group is a run of submits with the same queue, handler and debounce key, each 
 A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
 second decides the race with a worker that starts the task. Nothing else updates a group: it is over as soon as its
 newest task has started or ended. The tasks of the next group *follow* one that has started, which means that claims
-wait for its end (`claims/earlier_runs.py`). See docs/internals/decisions/debounce.md.
+wait for its end (`claims/earlier_runs.py`). See docs/internals/decisions/keys.md.
 
 A call from an outbox can arrive after a later one. If that one's task is still waiting, it replaces the late call.
 """

@@ -1,4 +1,4 @@
-"""Keeps at most one unfinished task for each queue, handler and unique key (docs/internals/decisions/unique-keys.md).
+"""Keeps at most one unfinished task for each queue, handler and unique key (docs/internals/decisions/keys.md).
 
 Each key has a row, which names the newest task with that key. Only the rows need a lock, because a task that has ended
 never becomes unfinished again.

@@ -1,4 +1,4 @@
-"""Finds the descendants that a cancel covers, one generation at a time (docs/internals/decisions/cancels.md).
+"""Finds the descendants that a cancel covers, one generation at a time (docs/internals/decisions/workflows.md).
 
 The walk leaves out two kinds of task, together with their own descendants: a child that undoes its parent's work, and a
 debounced task that a call from outside the tree still wants. To find the latter, it withdraws the tree's own calls.

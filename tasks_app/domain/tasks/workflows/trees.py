@@ -1,4 +1,4 @@
-"""Cancels tasks together with their descendants (docs/internals/decisions/cancels.md).
+"""Cancels tasks together with their descendants (docs/internals/decisions/workflows.md).
 
 A large cancel takes many transactions, and must not start a task that it has yet to reach. It therefore makes two
 passes: the first leaves out the blockers, and the second cancels them. A pass reads each generation of descendants only

@@ -6,7 +6,7 @@ tasks are deleted *early*, after `ORBIT_RETAIN_SUCCEEDED`.
 
 A *batch* reads the next rows of a kind, and deletes the expired ones in one transaction, in *chunks*. A *round* does
 that for every kind, and skips what earlier rounds have read. Twice a day it is a *revisit*, which reads again the rows
-that had to stay. See docs/internals/decisions/retention.md.
+that had to stay. See docs/internals/decisions/history.md.
 """
 
 from tasks_app.domain.upkeep.retention.batches import run

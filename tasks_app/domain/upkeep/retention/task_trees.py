@@ -1,4 +1,4 @@
-"""Keeps a tree of tasks usable while retention deletes parts of it (docs/internals/decisions/retention.md).
+"""Keeps a tree of tasks usable while retention deletes parts of it (docs/internals/decisions/history.md).
 
 The task at the *top* of a tree is the one whose ID a project has stored, so it stays while any descendant is within its
 period. The tasks below it are deleted as usual. Their descendants are then linked to the nearest remaining ancestor,

@@ -1,4 +1,4 @@
-"""Resolves UNKNOWN tasks without an operator (docs/internals/decisions/inquiries.md).
+"""Resolves UNKNOWN tasks without an operator (docs/internals/decisions/workflows.md).
 
 A worker answers an inquiry with a *finding*, from a reconcile function or a completion record. An inquiry can be asked
 several times, and a `Call` identifies each time. It is open while it has a `due_at`. Its `ending` is the final state

@@ -151,8 +151,8 @@ class Cancel:
 
 
 class History:
-    def __init__(self, changed):
-        self._changed = changed
+    def __init__(self, changed, notes):
+        self._changed, self._notes = changed, notes
         self.calls = {}  # by the id of the result
         self.tasks = {}  # by task id, in the order of acceptance
         self.cancels = []
@@ -270,10 +270,18 @@ class History:
                 changes.append(f"{self.tasks[task_id].name} pruned")
         return changes
 
+    def _publisher_of(self, row):
+        """An inquiry submits the children of committed atomic work without a parent."""
+        if row.reference in self.calls:
+            return None
+        call = json.loads(row.payload)["kwargs"]["call"].rpartition(".")[0]
+        runs = [note for note in self._notes if note.event == "ran" and note.call == call]
+        return self.tasks[runs[-1].task_id]
+
     def _add_task(self, task_id):
         row = Task.objects.select_related("handler", "queue", "resource").get(pk=task_id)
         original = self.tasks.get(row.replayed_from)
-        parent = None if original else self.tasks.get(row.parent_task_id)
+        parent = None if original else self.tasks.get(row.parent_task_id) or self._publisher_of(row)
         if original:
             call, name = original.call, self._unused(f"{original.name}'")
         elif parent:

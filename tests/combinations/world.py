@@ -34,7 +34,6 @@ class Finding(NamedTuple):
 class World:
     def __init__(self, installation, dice, rates, batch_size):
         self.installation, self.rates, self.batch_size = installation, rates, batch_size
-        self.history = History(installation.changed)
         self.trace, self.findings = [], []
         self.depth = 0  # 1 while an actor moves between the transactions of another
         self.step_name = ""
@@ -45,6 +44,7 @@ class World:
             name: self.client.create_queue(name, **limits).queue_id for name, limits in options.QUEUES.items()
         }
         self.project = project.Project(dice, rates)
+        self.history = History(installation.changed, self.project.notes)
         for name, chosen in self.project.options.items():
             self.trace.append(f"@task({options.describe(chosen)}) def {name}")
         tasks = ProjectTasks("default", libraries=[])

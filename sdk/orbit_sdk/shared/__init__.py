@@ -1,5 +1,10 @@
 """Code that both the SDK and the server contain, because neither package requires the other.
 
 The server has this folder as `tasks_app.shared`: a symbolic link in a checkout, and a copy in its wheel. Modules here
-therefore import nothing else from Orbit, and import each other by relative names.
+therefore import nothing else from Orbit, and import each other by relative names. They do not import Django either.
+
+- A *declaration* is a `Message` class that describes a request, a document or a *frame* (one WebSocket message).
+- A *replay* is a new task that repeats an ended one, its *original*.
+- A *gather* (`ctx.gather`) is a step that submits many child tasks and waits for them.
+- A *signature* is Celery's serialized call of a task, which can be an argument of another call.
 """

@@ -3,9 +3,8 @@
 While a dump or a report holds a snapshot, PostgreSQL keeps every row version that has ended since. Those dead rows pile
 up at the start of the index ranges that Orbit polls, and each poll would have to pass them all.
 
-So a reader asks `Bookmarks.place` where to start, and supplies a function `find` that locates the range's first live
-row. Each `refresh` calls `find` again, and stores its result as the range's bookmark. That result, the *place*, can
-have any form. There are bookmarks only on PostgreSQL, and only while a snapshot is old.
+A *bookmark* stores the *place* of a range's first live row, in any form that its reader chooses. There are bookmarks
+only on PostgreSQL, and only while a snapshot is old.
 """
 
 import time
@@ -35,7 +34,7 @@ _HORIZON: Final = """
 
 @dataclass(slots=True)
 class _Bookmark(Generic[Place]):
-    find: Callable[[Place | None], Place]  # reads the current place, given the previous one
+    find: Callable[[Place | None], Place]
     place: Place | None = None
     used_at: float = 0.0
 
@@ -77,12 +76,10 @@ class Bookmarks:
             raise
 
     def check_snapshots(self) -> None:
-        """Update `has_old_snapshot`. A snapshot is old if it has outlasted several checks and many transactions."""
         self._check_at = time.monotonic() + CHECK_SECONDS
         ((next_id, age),) = self._query(_HORIZON)
         self._next_ids.append(next_id)
         oldest_needed_id = next_id - age
-        # Transaction IDs rise with time. If the oldest snapshot needs an ID that was already reached at the earliest
-        # remembered check, that snapshot has existed since then.
+        # Transaction IDs rise with time, so a snapshot that needs an ID from before the earliest check is that old.
         has_lasted = len(self._next_ids) > _CHECKS_UNTIL_OLD and oldest_needed_id <= self._next_ids[0]
         self.has_old_snapshot = has_lasted and age >= _TRANSACTIONS_MIN

@@ -19,26 +19,17 @@ _CALL_DIGITS, _OPTION_DIGITS = 32, 8
 
 
 def is_call(payload_members: Collection[str]) -> bool:
-    """Whether the payload is that of a Django task or an App task.
-
-    Such a payload has `args` and `kwargs`. It may also have a Django task's result `id` and `priority`, and `typed`,
-    which lists the arguments that were converted for JSON.
-    """
+    """Whether the payload is that of a Django task or an App task."""
     return set(payload_members) - {"id", "priority", "typed"} == {"args", "kwargs"}
 
 
 def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) -> str:
-    """Return the digest of a call and its options.
-
-    `submission` has its defaults filled in, and `payload` has the canonical text of each member.
-    """
+    """`submission` must have its defaults filled in. `payload` has the canonical text of each member."""
     call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
     options = {name: submission.get(name) for name in OPTIONS}
-    # A Django task's payload has its priority as the project wrote it. That one is compared, because the same Django
-    # priority can be converted to different priorities of Orbit.
+    # Django's own priority is compared, because it can be converted to different priorities of Orbit.
     options["priority"] = payload.get("priority", options["priority"])
-    # `unique=True` derives the key from the arguments, and releases can differ in how. So only the fact that it is
-    # derived counts.
+    # Releases can derive different keys for `unique=True`, so only the fact that the key is derived counts.
     if is_derived(options["unique_key"]):
         options["unique_key"] = True
     # The hash for `sequence_key` comes last, and only a task in a sequence has it. It brings the digest to the 128

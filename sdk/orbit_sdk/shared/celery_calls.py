@@ -3,8 +3,6 @@
 A Celery caller hides arguments by giving its own descriptions of them, `argsrepr` and `kwargsrepr`. Orbit then shows
 only those. `contrib/celery/messages.py` has the payload's shapes. An encoded body is never decoded, because it may be a
 pickle.
-
-A *signature* is Celery's serialized call of a task, which can be an argument of another call.
 """
 
 import json
@@ -20,8 +18,6 @@ MESSAGE_MARK, SHOWN_MARK = '"celery":{"reference":"', '"hidden":false,"headers":
 
 
 class CeleryCall(NamedTuple):
-    """What a Celery task's payload says about the call."""
-
     id: str
     argsrepr: str
     kwargsrepr: str
@@ -39,7 +35,6 @@ def celery_call(payload: str) -> CeleryCall | None:
     except ValueError:
         return None
     match document:
-        # The usual shape: the payload contains the message, with its headers.
         case {"celery": {"reference": str(), "headers": dict(headers)} as envelope}:
             is_hidden = envelope["hidden"] if "hidden" in envelope else _may_hide(document, headers)
         # The message was too large for Orbit or not valid there. The payload has only its ID and descriptions.
@@ -47,8 +42,7 @@ def celery_call(payload: str) -> CeleryCall | None:
             is_hidden = False
         case _:
             return None
-    # An argument can be a signature that hides its own arguments. Celery's description of the outer call would reveal
-    # those, so the descriptions in the headers are then not used.
+    # Celery's description of the outer call would reveal what a signature among its arguments hides.
     reprs = {} if has_hiding_signature([document.get("args"), document.get("kwargs")]) else headers
     argsrepr, kwargsrepr = str(reprs.get("argsrepr", "…")), str(reprs.get("kwargsrepr", ""))
     return CeleryCall(str(headers.get("id", "")), argsrepr, kwargsrepr, bool(is_hidden), "args" in document)
@@ -68,20 +62,16 @@ def shown_payload(payload: str) -> str:
 
 
 def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
-    """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments.
-
-    The answer is False only if `argsrepr` and `kwargsrepr` together contain every key and value of the arguments.
-    """
+    """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments."""
     if "args" not in document or has_hiding_signature(document):
         return True
-    # A repr may escape an apostrophe. The escape is removed, so that the original string can be found.
+    # A repr may escape an apostrophe.
     descriptions = " ".join(str(headers.get(name)) for name in REPRS).replace("\\'", "'")
     parts = parts_of([document["args"], document.get("kwargs")])
     return any(str(part) not in descriptions for part in parts if not isinstance(part, dict | list))
 
 
 def has_hiding_signature(value: object) -> bool:
-    """Return whether the value contains a Celery signature that hides its own arguments."""
     return any(signature["options"].get(name) is not None for signature in signatures_in(value) for name in REPRS)
 
 

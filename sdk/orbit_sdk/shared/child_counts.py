@@ -1,22 +1,17 @@
-"""Counts a task's children by outcome, for the server and for a project that reads Orbit's tables.
-
-A *replay* is a new task that repeats an ended one, its *original*. The columns `replayed_from` and `replayed_as` link
-the two.
-"""
+"""Counts a task's children by outcome, for the server and for a project that reads Orbit's tables."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 _IDS_PER_QUERY = 500
-Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]  # runs SQL with parameters, and returns the rows
+Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]
 
 
 def with_continued_originals(select: Select, task_id: str, *, table_prefix: str = "") -> list[str]:
-    """Return the IDs of the tasks whose children count as children of this task.
+    """Return the task's ID, followed by those of the originals whose children count as its own.
 
-    The first is the task itself. Unless it starts over, a replay does not submit its original's children again, so
-    the original follows. That original may in turn be such a replay.
+    Unless it starts over, a replay does not submit its original's children again.
     """
     # A replay that 1.10.0 has stored lacks `first_task_id`. It continues its original if it has inherited a step, which
     # has attempt 0.
@@ -32,11 +27,10 @@ def with_continued_originals(select: Select, task_id: str, *, table_prefix: str 
 
 
 def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> dict[str, int]:
-    """Count the direct children, each in the state of its latest replay. `select` runs a query with its parameters.
+    """Count the direct children, each in the state of its latest replay.
 
-    The table `orbit_child` links a parent to its children. A child's replay gets such a link only if the parent was
-    still unfinished. So the count ignores the links to replays, and finds every replay through its original instead.
-    The children that retention has deleted are counted in `orbit_pruned_children`.
+    A child's replay gets a link in `orbit_child` only if the parent was still unfinished. So the count ignores those
+    links, and finds every replay through its original.
     """
     columns = "t.state, t.replayed_as, COUNT(*)"
     tasks = f"{table_prefix}orbit_task t"
@@ -68,7 +62,6 @@ def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> d
 
 
 def by_outcome(states: Counter[str]) -> dict[str, int]:
-    """Sum up counts by state as total, succeeded, failed (including canceled and expired) and unfinished."""
     total, succeeded = states.total(), states["SUCCEEDED"]
     failed = states["FAILED"] + states["CANCELED"] + states["EXPIRED"]
     return {"total": total, "succeeded": succeeded, "failed": failed, "unfinished": total - succeeded - failed}

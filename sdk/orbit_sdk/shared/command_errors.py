@@ -6,10 +6,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def database_errors_in_one_line(command_error: type[Exception], *failures: type[Exception]) -> Iterator[None]:
-    """Turn `failures` into Django's `command_error`, which has no traceback unless `--traceback` is given.
-
-    The caller passes Django's classes, because this package does not import Django.
-    """
+    """Turn `failures` into Django's `command_error`, which has no traceback unless `--traceback` is given."""
     try:
         yield
     except failures as error:
@@ -25,5 +22,5 @@ def database_errors_in_one_line(command_error: type[Exception], *failures: type[
 
 
 def _one_line(error: BaseException) -> str:
-    """Return the error's text in one line. PostgreSQL's drivers start a line for each hint and each address tried."""
+    """PostgreSQL's drivers start a line for each hint and each address tried."""
     return " ".join(str(error).split())

@@ -55,7 +55,6 @@ def times_after(expression: str, moment: datetime) -> Iterator[datetime]:
 
 
 def is_time_zone(name: str) -> bool:
-    """Whether Orbit accepts the name. It refuses zones whose meaning depends on the machine."""
     return name.lower() == "utc" or name.lower() in _zone_names()
 
 
@@ -71,13 +70,11 @@ def time_zone(name: str) -> tzinfo:
 
 
 def zone_names() -> list[str]:
-    """The time zones that a cron schedule accepts, in alphabetical order."""
     return sorted(_zone_names().values())
 
 
 @cache
 def _zone_names() -> dict[str, str]:
-    """The names of the time zones, by their lower-case spelling."""
     # These two entries depend on the machine, and all servers must compute the same fire times.
     return {name.lower(): name for name in available_timezones() - {"localtime", "Factory"}}
 

@@ -43,7 +43,6 @@ class Fault(NamedTuple):
         return self._replace(field=f"{path}{separator}{self.field}")
 
     def detail(self) -> dict[str, Any]:
-        """Return the fault as an element of an error's `details`."""
         return {"field": self.field, "reason": self.reason, **self.variables}
 
 
@@ -54,7 +53,6 @@ class Message(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 def part_of(declaration: type[Message], name: str, members: Iterable[str]) -> type[Message]:
-    """Return a declaration called `name` that has only these members of another, and no `conflicts`."""
     fields = {field.name: (field.name, field.type, field.default) for field in structs.fields(declaration)}
     return defstruct(name, [fields[member] for member in members], bases=(Message,), kw_only=True)  # type: ignore[return-value]
 
@@ -94,7 +92,6 @@ def between(lowest: int, highest: int) -> Meta:
 
 
 def length(lowest: int, highest: int) -> Meta:
-    """The number of a string's characters."""
     fault = Fault("", f"must be {lowest} to {highest} characters", {"minimum": lowest, "maximum": highest})
     return rule(lambda text: None if lowest <= len(text) <= highest else fault, minLength=lowest, maxLength=highest)
 
@@ -209,7 +206,6 @@ _NestedCheck = Callable[[Any], Fault | list[Fault] | None]
 
 @cache
 def _field_checks(declaration: type[Message]) -> tuple[tuple[str, str, _NestedCheck], ...]:
-    """Return the attribute, the JSON key and the check of each field that has rules."""
     info = inspect.type_info(declaration)
     assert isinstance(info, inspect.StructType)
     checks = ((field.name, field.encode_name, _check_of(field.type)) for field in info.fields)

@@ -86,7 +86,6 @@ def _as(kind: type[T], raw: Raw, path: str, reason: str) -> T:
 
 
 def _variant(raw: Raw, union: inspect.UnionType, path: str) -> inspect.StructType:
-    """Return the message of a tagged union that the object names."""
     variants = {member.tag: member for member in union.types if isinstance(member, inspect.StructType)}
     tag_field = next(iter(variants.values())).tag_field or ""
     tag = _as(dict[str, Raw], raw, path, "must be an object").get(tag_field)
@@ -121,7 +120,6 @@ def _read_object(raw: Raw, info: inspect.StructType, path: str) -> Any:
 
 
 def _unknown(key: str, known: dict[str, inspect.Field]) -> str:
-    """Return the reason for refusing `key`, with a suggestion if only its case is wrong."""
     suggestion = next((name for name in known if name.casefold() == key.casefold()), None)
     return f"is not a known field; did you mean {suggestion}?" if suggestion else "is not a known field"
 

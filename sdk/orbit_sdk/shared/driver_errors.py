@@ -21,5 +21,4 @@ def code_of(error: BaseException) -> int | str | None:
 
 
 def refuses_login(error: BaseException) -> bool:
-    """Return whether the database has refused the user or the password."""
     return code_of(error) in _LOGIN_REFUSED_CODES or any(text in str(error) for text in _LOGIN_REFUSED_TEXTS)

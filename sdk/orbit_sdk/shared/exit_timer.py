@@ -24,6 +24,6 @@ class ExitTimer:
         self._seconds.put(seconds)
 
     def _run(self) -> None:
-        time.sleep(self._seconds.get())  # `get` blocks until `start` is called.
+        time.sleep(self._seconds.get())
         self._before_exit()
         os._exit(self._status)

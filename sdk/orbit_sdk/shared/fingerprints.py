@@ -7,8 +7,6 @@ or a new secret key must not look like a copy. So a fingerprint records several 
 - The *cluster* is one PostgreSQL installation with its standbys. If it differs, this is a copy too.
 - The *server* is the running database server, and the *keys* are digests of the program's secret keys. A failover
   changes the server, and a key rotation changes the key. This is a copy only if both have changed at once.
-
-The SDK applies this to the project's database, and Orbit's server to its own. It needs only a Django connection.
 """
 
 import hmac
@@ -56,7 +54,6 @@ class Fingerprint:
         return json.dumps(asdict(self), sort_keys=True)
 
     def is_copy_of(self, stored: Self) -> bool:
-        """Return whether this database is a copy of the one whose fingerprint is stored in it."""
         if set(self.places).isdisjoint(stored.places):
             return True
         for version, cluster in self.clusters.items():  # A version without a stored ID is no evidence of a copy.
@@ -88,7 +85,7 @@ class Fingerprint:
 
 
 def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[bytes]) -> Fingerprint:
-    """Return the fingerprint of the database as this process finds it. `table` is the one that stores it."""
+    """`table` is the one that stores the fingerprint."""
     read = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}.get(connection.vendor, _from_settings)
     digests = [hmac.new(key, b"orbit database fingerprint", "sha256").hexdigest()[:32] for key in secret_keys]
     return replace(read(connection, table), keys=digests)
@@ -109,8 +106,7 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
         " FROM pg_database WHERE datname = current_database()",
         table,
     )
-    # The hosted service Neon can copy a database as a "branch". Branches share a system identifier, so the branch's own
-    # ID counts as a cluster too.
+    # The hosted service Neon copies a database as a "branch", which keeps the system identifier.
     clusters = {"neon": str(branch)} if branch else {}
     if may_read_cluster:
         clusters[str(version)] = str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
@@ -138,7 +134,6 @@ def _mysql(connection: Connection, table: str) -> Fingerprint:
 
 
 def _sqlite(connection: Connection, table: str) -> Fingerprint:
-    """Read an SQLite fingerprint: the file's path and inode."""
     (name,) = _row(connection, "SELECT file FROM pragma_database_list WHERE name = 'main'")
     path = Path(str(name))  # The name is empty for a database in memory.
     file = f"inode {path.stat().st_ino}" if path.is_file() else "no file"
@@ -146,12 +141,10 @@ def _sqlite(connection: Connection, table: str) -> Fingerprint:
 
 
 def _from_settings(connection: Connection, table: str) -> Fingerprint:
-    """Build a fingerprint for any other database from the connection's settings."""
     return Fingerprint(places=[str(connection.settings_dict["NAME"])], servers=[_address(connection)])
 
 
 def _address(connection: Connection) -> str:
-    """Return the host, port and service in the connection's settings."""
     database_settings, options = connection.settings_dict, connection.settings_dict["OPTIONS"]
     assert isinstance(options, Mapping)
     return " ".join(
@@ -166,5 +159,4 @@ def _row(connection: Connection, sql: str, *params: str) -> Sequence[object]:
 
 
 def _appended(older: list[str], newer: list[str]) -> list[str]:
-    """Return both lists without repetitions, limited to the last HISTORY_MAX members."""
     return list(dict.fromkeys([*older, *newer]))[-HISTORY_MAX:]

@@ -1,13 +1,10 @@
 """Builds the idempotency keys of a gather's children, and the records of a gather that has not submitted all of them.
 
-A gather (`ctx.gather`) is a step that submits many child tasks and waits for them. A *part* is a step record that lists
-some of those children, by their position in the gather.
+A *part* is a step record that lists some of the children, by their position in the gather.
 
 A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
 gather they belong to. Those keys contain the parent's ID, so a replay, which is a new task, would submit the children
 again. To prevent that, Orbit gives the replay a part that lists them.
-
-Keys and part names contain the *digest* of a gather, which is a short hash of its step's name.
 """
 
 import re
@@ -24,12 +21,11 @@ def unrecorded_parts(
 ) -> dict[str, dict[str, Any]]:
     """Return new parts, by step name, for the gathered children that none of the parent's `steps` lists.
 
-    `children` has task IDs by idempotency key. Keys that are not those of this parent's gathers are ignored.
-    `result_of` returns the stored result of a step.
+    `children` has task IDs by idempotency key. `result_of` returns the stored result of a step.
     """
     pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
-    recorded_gathers = {_digest(name) for name in steps}  # A gather whose own step is recorded needs no part.
-    task_ids_by_gather: dict[str, dict[int, str]] = defaultdict(dict)  # task IDs, by the gather's digest and position
+    recorded_gathers = {_digest(name) for name in steps}
+    task_ids_by_gather: dict[str, dict[int, str]] = defaultdict(dict)
     for key, task_id in children.items():
         match = pattern.fullmatch(key)
         if match and match["gather"] not in recorded_gathers:
@@ -37,8 +33,7 @@ def unrecorded_parts(
 
     parts = {}
     for gather, task_ids in sorted(task_ids_by_gather.items()):
-        # Parts are numbered from 1. Go through the recorded ones, and drop the children that they list. The loop ends
-        # at the first unused name, which the new part gets.
+        # Drop the children that recorded parts list. The new part gets the first unused number.
         part_number = 1
         while (name := _part_name(gather, part_number)) in steps:
             for position in _positions_in(result_of(name), task_ids):
@@ -72,17 +67,15 @@ def is_record_of(gather: str, step: str) -> bool:
 
 
 def key_prefix(parent_id: str) -> str:
-    """Return the beginning of the idempotency keys of a task's children."""
     return f"child:{parent_id}:"
 
 
 def gather_key(parent_id: str, gather: str, position: int) -> str:
-    """Return the idempotency key of one child of the gather whose step has the name `gather`."""
     return f"{key_prefix(parent_id)}{_digest(gather)}:{position}"
 
 
 def part_name(gather: str, number: int) -> str:
-    """Return the step name under which a gather's part is recorded. Numbers begin at 1."""
+    """Numbers begin at 1."""
     return _part_name(_digest(gather), number)
 
 
@@ -99,8 +92,7 @@ class GatherPart:
     """The children that a gather submitted before it waited for queue capacity, or was interrupted."""
 
     parent_id: str
-    # A hash of all the gather's children in their order, which shows whether a later attempt gathers the same list. It
-    # is empty if the gather was interrupted, and the part was rebuilt from idempotency keys.
+    # A hash of all the children, which shows whether a later attempt gathers the same list. Empty in a rebuilt part.
     order: str
     task_ids: Mapping[int, str]  # by position, in ascending order
 
@@ -120,7 +112,6 @@ def packed(task_ids: Sequence[str]) -> str:
 
 
 def unpacked(text: str) -> list[str]:
-    """Decode the result of `packed`. A task ID has 32 hexadecimal digits."""
     digits = b64decode(text).hex()
     return [digits[first : first + 32] for first in range(0, len(digits), 32)]
 
@@ -137,5 +128,4 @@ def _ranges(positions: Iterable[int]) -> list[list[int]]:
 
 
 def _expanded(ranges: Iterable[Sequence[int]]) -> list[int]:
-    """Undo `_ranges`."""
     return [position for start, stop in ranges for position in range(start, stop)]

@@ -26,10 +26,7 @@ def new_direct_key() -> str:
 
 
 def new_outbox_key(label: str = "") -> str:
-    """Return a new outbox key, which begins with `label` so that a search by prefix finds it.
-
-    The label is, for example, the ID of a Celery message. One that does not match _LABEL is left out.
-    """
+    """Return a new outbox key, which begins with a valid `label` so that a search by prefix finds it."""
     prefix = f"{label}:" if re.fullmatch(_LABEL, label) else ""
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
@@ -40,7 +37,6 @@ def workflow_key(first_task_id: str, call: str) -> str:
 
 
 def label_of(key: str) -> str | None:
-    """Return the label with which an outbox key or a workflow key begins, if it has one."""
     found = re.fullmatch(f"(?P<label>{_LABEL}):{_OUTBOX}{_RANDOM}", key) or _WORKFLOW_KEY.fullmatch(key)
     return found["label"] if found else None
 

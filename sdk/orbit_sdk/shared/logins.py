@@ -20,11 +20,11 @@ HEADER: Final = "Orbit-Login"
 RESULT_HEADER: Final = "Orbit-Login-Result"  # ACCEPTED or a Refusal; a server that predates assertions omits it
 ACCEPTED: Final = "accepted"
 VALID_SECONDS: Final = 60  # before and after the time of signing, because clocks differ
-KEY: Final = re.compile(r"[^\x00-\x20,\x7f-\U0010ffff]{32,512}")  # the form of a signing key, as KEY_RULE describes it
+KEY: Final = re.compile(r"[^\x00-\x20,\x7f-\U0010ffff]{32,512}")
 KEY_RULE: Final = "32 to 512 printable ASCII characters without spaces or commas"
 
 _ASSERTION: Final = re.compile(r"[A-Za-z0-9_=-]+(\.[0-9a-f]{64})+")
-_PREFIX: Final = re.compile(r"(/[^/\\]+)*")  # a URL path without a trailing slash, or empty
+_PREFIX: Final = re.compile(r"(/[^/\\]+)*")
 
 
 class Role(StrEnum):
@@ -36,11 +36,9 @@ class Role(StrEnum):
 
 
 class Refusal(StrEnum):
-    """Why a server does not accept an assertion."""
-
     MALFORMED = "malformed"
     UNTRUSTED = "untrusted"  # The server has none of the keys.
-    EXPIRED = "expired"  # The time of signing is more than VALID_SECONDS from the server's time.
+    EXPIRED = "expired"
     MISMATCH = "mismatch"  # The assertion was signed for another request.
     NO_APPLICATION = "no_application"  # The server assigns the key to an Orbit application that does not exist.
 

@@ -1,7 +1,4 @@
-"""Tells the person who runs a migration what it is waiting for, and paces its retries.
-
-The server's `migrate` command and the migrations of the project's outbox both use it.
-"""
+"""Tells the person who runs a migration what it is waiting for, and paces its retries."""
 
 import re
 import threading
@@ -40,13 +37,11 @@ class WaitReporter:
 
     def __init__(self, report: Callable[[str], object]) -> None:
         self._report = report
-        self._quiet_until: dict[str, float] = {}  # by line: the monotonic time before which it is not repeated
-        # On MariaDB and MySQL, the table that a statement is trying to change. It is cleared once the change succeeds.
-        # After a failure, the table is still unchanged, and `pause` reports what blocks it.
+        self._quiet_until: dict[str, float] = {}
+        # On MariaDB and MySQL, the table that a statement has yet to change. After a failure, `pause` reports on it.
         self._unchanged_table: str | None = None
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-        """Runs one statement of the migration. Django calls this, and `execute` sends the statement."""
         connection = context["connection"]
 
         def run() -> Any:
@@ -59,15 +54,13 @@ class WaitReporter:
         if connection.vendor == "mysql" and (table := changed_table(sql)):
             self._unchanged_table = table
             with connection.wrap_database_errors:
-                # This calls `run` with short lock timeouts. It gets the driver's own cursor, so that its statements do
-                # not pass through this wrapper again.
+                # With the driver's own cursor, the statements of `change_table` do not pass through this wrapper again.
                 result = change_table(context["cursor"].cursor, sql, run)
             self._unchanged_table = None
             return result
         return run()
 
     def pause(self, connection: Any) -> None:
-        """Waits before the next try of a change that did not get its lock."""
         time.sleep(RETRY_PAUSE_SECONDS)
         if self._unchanged_table is not None:
             # A transaction that began during the pause cannot have blocked the change, so list only older ones.
@@ -76,7 +69,6 @@ class WaitReporter:
             self._unchanged_table = None
 
     def _run_watched(self, connection: Any, run: Callable[[], Any]) -> Any:
-        """Runs a statement while another thread reports its blockers."""
         ended = threading.Event()
         watcher = threading.Thread(target=self._watch, args=(connection, ended), name="orbit-migration", daemon=True)
         watcher.start()
@@ -84,12 +76,10 @@ class WaitReporter:
             return run()
         finally:
             ended.set()
-            # The join has a timeout: if the pool is full, the watcher may be waiting for the migration's own
-            # connection.
+            # If the pool is full, the watcher may be waiting for the migration's own connection.
             watcher.join(POLL_SECONDS)
 
     def _watch(self, connection: Any, ended: threading.Event) -> None:
-        """Reports PostgreSQL's blockers, through a connection of its own, until `ended` is set."""
         if ended.wait(POLL_SECONDS):
             return
         try:
@@ -104,7 +94,6 @@ class WaitReporter:
             self.say(f"Orbit's migration is still running, and cannot check whether it is blocked: {error}")
 
     def say(self, line: str) -> None:
-        """Reports the line, unless it was reported recently."""
         if time.monotonic() >= self._quiet_until.get(line, 0.0):
             self._quiet_until[line] = time.monotonic() + REPEAT_SECONDS
             self._report(line)

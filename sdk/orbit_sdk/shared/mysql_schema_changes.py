@@ -21,8 +21,7 @@ _CANNOT_CREATE_TABLE: Final = 1005
 _MISSING_PRIVILEGE: Final = 1227
 
 _CHANGED_TABLE: Final = re.compile(r"(?:(?:ALTER|DROP) TABLE|(?:CREATE|CREATE UNIQUE|DROP) INDEX \S+ ON) `?(\w+)")
-# The start of a statement, and the errors which mean that its change was already made. For CREATE and ADD, the errors
-# say that the name is already taken. For DROP and MODIFY, they say that the object does not exist.
+# The start of a statement, and the errors which mean that its change was already made.
 _REPETITIONS: Final = {
     r"CREATE TABLE ": {TABLE_EXISTS},
     r"DROP TABLE ": {1051},
@@ -44,7 +43,6 @@ _OPEN_TRANSACTIONS: Final = """
 
 
 def changed_table(statement: str) -> str | None:
-    """Returns the name of the existing table that the statement changes."""
     match = _CHANGED_TABLE.match(statement)
     return match[1] if match else None
 
@@ -78,7 +76,7 @@ def describe_blockers(connection: Any, table: str, *, open_seconds: int) -> str:
         with connection.cursor() as cursor:
             cursor.execute(_OPEN_TRANSACTIONS, [open_seconds])
             transactions = [_describe_transaction(*row) for row in cursor.fetchall()]
-    except Exception as error:  # This package cannot import Django's error classes.
+    except Exception as error:
         if error.args[:1] != (_MISSING_PRIVILEGE,):
             raise
         return f"{cause}. A user with the PROCESS privilege can find it in information_schema.innodb_trx"

@@ -3,8 +3,7 @@
 A notification is only a hint to poll early. All functions raise the driver's errors. They have no timeouts, except
 that `notify` gives up on a lock. Channels and payloads are Orbit's own text, without quotes or backslashes.
 
-A process calls `notify` after a commit, and other processes `subscribe` to receive it. So that a busy sender does not
-notify for every commit, `Throttle` makes it skip further notifications for a short *silence* after each one.
+So that a busy sender does not notify for every commit, it keeps a short *silence* after each notification.
 """
 
 import math
@@ -30,10 +29,7 @@ def is_idle(session: Any) -> bool:
 
 
 def notify(session: Any, channel: str, payload: str = "") -> None:
-    """Send a notification.
-
-    The session must be idle: in a transaction that writes, NOTIFY makes commits wait for each other's flush.
-    """
+    """The session must be idle: in a transaction that writes, NOTIFY makes commits wait for each other's flush."""
     with session.cursor() as cursor:
         cursor.execute(_NOTIFY, (channel, payload))
 
@@ -59,14 +55,14 @@ class Subscription:
     """
 
     def __init__(self, session: Any) -> None:
-        self.received_at = -math.inf  # the monotonic time at which the newest notification was read
+        self.received_at = -math.inf
         self._session = session
         self._payloads: deque[str] = deque(maxlen=PAYLOADS_MAX)
         self._is_psycopg3 = hasattr(session, "add_notify_handler")
         if self._is_psycopg3:
             session.add_notify_handler(self.append)
         else:
-            session.notifies = self  # psycopg 2 calls `session.notifies.append` for each notification.
+            session.notifies = self  # psycopg 2 calls its `append`.
 
     def fileno(self) -> int:
         return int(self._session.fileno())
@@ -84,7 +80,6 @@ class Subscription:
         return payloads
 
     def append(self, notification: Any) -> None:
-        """Store a notification. psycopg 3 calls this as a handler, and psycopg 2 as a method of `notifies`."""
         self._add(notification.payload)
 
     def _add(self, payload: str) -> None:
@@ -109,11 +104,9 @@ class Throttle:
         if now < self._silent_until:
             self._skipped_at = now
             return None
-        # If a notification was skipped just now, commits follow each other closely, and the silence is the longer one.
         seconds = STREAM_SECONDS if now - self._skipped_at < LONE_SECONDS else LONE_SECONDS
         self._silent_until = now + seconds
         return seconds
 
     def pause(self, seconds: float) -> None:
-        """Skip all notifications for this long."""
         self._silent_until = time.monotonic() + seconds

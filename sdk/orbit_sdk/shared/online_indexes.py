@@ -10,16 +10,12 @@ LOCK_TIMEOUT_MS = 1_500  # longer than the second after which autovacuum gives u
 
 
 class Connection(Protocol):
-    """The part of a Django connection that is needed here."""
-
     in_atomic_block: bool
 
     def cursor(self) -> Any: ...
 
 
 class OnlineIndexes:
-    """Creates, replaces and drops the indexes of one table."""
-
     def __init__(self, connection: Connection, table: str) -> None:
         self._connection = connection
         self._table = table
@@ -50,7 +46,7 @@ class OnlineIndexes:
         # lock is free. `drop` needs no such shortcut, because a concurrent drop does not wait for snapshots.
         if self._is_small and not self._connection.in_atomic_block:
             self._execute_unless_locked(f"{create} INDEX {target}")
-        if not self._is_usable(name):  # The plain build was not tried, or did not get its lock.
+        if not self._is_usable(name):
             self._execute(f"{create} {self._index_keyword} {target}")
 
     def drop(self, name: str) -> None:
@@ -61,10 +57,7 @@ class OnlineIndexes:
         return bool(self._rows(query, f"{self._schema}.{name}"))
 
     def _execute_unless_locked(self, statement: str) -> None:
-        """Run the statement, or do nothing if it does not get its lock soon.
-
-        The wait must be short, because writes to the table queue up behind a statement that waits for its lock.
-        """
+        """Run the statement, unless it does not get its lock soon. Writes to the table queue up behind it meanwhile."""
         self._execute(
             f"DO $$ BEGIN SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; {statement};"
             " EXCEPTION WHEN lock_not_available OR deadlock_detected THEN NULL; END $$"

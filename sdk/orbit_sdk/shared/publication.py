@@ -12,7 +12,6 @@ PUBLISHED_FROM = ""
 
 # The placeholder for each package's checkout. The longer path must be replaced first, because it contains the other.
 _PATHS = {"orbit-sdk": "/path/to/orbit/sdk", "orbit-server": "/path/to/orbit"}
-# A Markdown link or image, `[text](target)` or `![text](target)`, whose target has no scheme such as `https:`.
 _RELATIVE_LINK = re.compile(r"(?P<image>!?)\[(?P<text>[^\[\]]*)\]\((?![a-z]+:)(?P<target>[^)\s]+)\)")
 _UNPUBLISHED_NOTICE = re.compile(r"^.*is not on PyPI.*\n", re.MULTILINE)
 

@@ -3,15 +3,12 @@
 from datetime import timedelta
 
 # How long a payload is kept at least after a reconciliation has ended its task, for an `on_settled` task of which no
-# worker has told Orbit yet. It has nothing to do with the hold of a queue.
+# worker has told Orbit yet.
 RECONCILED_HOLD = timedelta(days=1)
 CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
 ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 
 
 def seconds_to_next_check(waited: timedelta) -> float:
-    """Return the pause before checking again whether a payload can be erased. It equals the time waited so far.
-
-    The pauses therefore double, so a short task is erased soon and a long wait costs few checks.
-    """
+    """Return the time waited so far. The pauses double, so a short task is erased soon and a long wait costs little."""
     return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)

@@ -48,7 +48,7 @@ def exit_on_stop_signal() -> Iterator[None]:
     """Unwind the block on a request to stop, with the exit status that a shell reports for the signal."""
 
     def leave() -> None:
-        raise SystemExit(128 + received[-1])  # `received` is bound by the `with` statement below.
+        raise SystemExit(128 + received[-1])
 
     with stop_signals(leave) as received:
         yield
@@ -93,8 +93,6 @@ def request_stop() -> None:
 
 @dataclass
 class DuplicateFilter:
-    """Tells a new request from the duplicates of the previous one."""
-
     until: float = -math.inf  # Signals before this monotonic time are duplicates.
 
     def admit(self) -> bool:
@@ -108,8 +106,6 @@ class DuplicateFilter:
 
 @dataclass
 class _Requests:
-    """A signal handler that calls `callback` once for each request."""
-
     callback: Callable[[], None]
     received: list[int] = field(default_factory=list)
     duplicates: DuplicateFilter = field(default_factory=DuplicateFilter)
@@ -122,8 +118,6 @@ class _Requests:
 
 @dataclass(frozen=True)
 class _DeferredHandler:
-    """Ignores signals before `until`, and gives way to `handler` afterwards."""
-
     handler: _Handler
     until: float
 
@@ -133,13 +127,11 @@ class _DeferredHandler:
 
 
 def _pass_on(number: int, handler: _Handler) -> None:
-    """Install `handler`, and raise the signal again for it."""
     signal.signal(number, handler)
     signal.raise_signal(number)
 
 
 def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
-    """Put back a previous handler. While duplicates can still arrive, wrap it in a _DeferredHandler."""
     current = signal.getsignal(number)
     if isinstance(current, _DeferredHandler):  # An inner block received the request.
         duplicates_until = max(duplicates_until, current.until)
@@ -148,25 +140,19 @@ def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
 
 
 def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> None:
-    """Make every signal wake the loop.
-
-    Handlers run in the main thread, which would sleep through a signal that another thread receives.
-    """
+    """Handlers run in the main thread, which would otherwise sleep through a signal that another thread receives."""
     reader, writer = socket.socketpair()
     for end in (reader, writer):
         end.setblocking(False)
         atexit.register(end.close)
-    loop.add_reader(reader, reader.recv, 4096)  # The bytes only wake the loop, and are discarded.
+    loop.add_reader(reader, reader.recv, 4096)
     signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
     atexit.register(signal.set_wakeup_fd, -1)
 
 
 @atexit.register
 def _ignore_duplicates_at_exit() -> None:
-    """Ignore the stop signals during the exit, if a duplicate can still arrive.
-
-    Python removes its handlers before it unloads modules. A duplicate would then replace the exit status.
-    """
+    """Python removes its handlers before it unloads modules. A duplicate would then replace the exit status."""
     for number in STOP_SIGNALS:
         match signal.getsignal(number):
             case _DeferredHandler(until=until) | _Requests(duplicates=DuplicateFilter(until=until)):

@@ -3,9 +3,8 @@
 A tag can have millions of tasks, and a search may want only the few that have failed. So the table, which has a row for
 each tag of each task, also has copies of the task's final state and handler, and indexes on them.
 
-A search has two steps. `TagIndex.seeks` chooses the index ranges to read: one for each wanted final state and handler.
-`ids_query` then reads one page from each range, in the order of task IDs, and merges the pages. In the SQL, `g` is a
-row of the tag table, and `t` is its task. See docs/internals/decisions/keys.md.
+A search reads one page from each of several index ranges, its *seeks*, and merges the pages. In the SQL, `g` is a row
+of the tag table, and `t` is its task. See docs/internals/decisions/keys.md.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -48,8 +47,6 @@ class Wanted(NamedTuple):
 
 @dataclass(frozen=True)
 class TagIndex:
-    """The table in one database. `select` runs a query with its parameters."""
-
     select: Select
     vendor: str
     table_prefix: str = ""
@@ -74,15 +71,13 @@ class TagIndex:
         return f"(SELECT CASE WHEN {sql} THEN 1 END FROM {task}) IS NOT NULL", values
 
     def _seek_of_tasks(self, tag: str, task_ids: Sequence[str]) -> Query:
-        """Return a seek that finds which of these tasks have the tag."""
         listed = f"g.task_id IN ({_placeholders(task_ids)})" if task_ids else "1 = 0"
         return f"{self._table('orbit_task_tag', 'PRIMARY')} g.tag = %s AND {listed}", [tag, *task_ids]
 
     def _in_final_state(self, wanted: Wanted, state: str) -> list[Query]:
-        """Return the seeks of the tag's rows with this `final_state`: one for each wanted handler, or one for all."""
         in_state = f" AND g.final_state = '{state}'"
         can_seek_each_handler = 0 < len(wanted.handler_refs) <= HANDLERS_MAX
-        if not can_seek_each_handler:  # Any handler is wanted, or there are too many for a seek each.
+        if not can_seek_each_handler:
             return [self._seek(wanted, "tag_by_state", in_state)]
         handler_refs = sorted(set(wanted.handler_refs))
         return [self._seek(wanted, "tag_by_handler", f"{in_state} AND g.handler_ref = {ref:d}") for ref in handler_refs]
@@ -92,11 +87,8 @@ class TagIndex:
 
         A tag's rows do not tell the unfinished states apart. To find a tag's ten running tasks, a seek might read a
         million ready ones. It is then cheaper to list all running tasks, and to look up which of them have the tag.
-
-        Return None if the tag has few unfinished tasks, or if the wanted states have many.
         """
         states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
-        # This finds a row only if the tag has more than FEW_TAGGED_MAX unfinished tasks.
         seeks = self._in_final_state(wanted, NOT_ENDED)
         unfinished, values = ids_query(seeks, conditions=[], direction="ASC", limit=1, offset=FEW_TAGGED_MAX)
         has_many_unfinished = bool(self._column(unfinished, values))
@@ -112,7 +104,6 @@ class TagIndex:
         return task_ids if len(task_ids) <= FEW_IN_STATE_MAX else None
 
     def _seek(self, wanted: Wanted, index: str, more: str = "") -> Query:
-        """Return the FROM and WHERE clauses that read the tag's rows through `index`. `more` adds conditions."""
         namespace, values = wanted.namespace
         rows = self._table("orbit_task_tag", index)
         return f"{rows} g.namespace_id = {namespace} AND g.tag = %s{more}", [*values, wanted.tag]
@@ -127,17 +118,13 @@ class TagIndex:
         return f"{table} WHERE"
 
     def _column(self, sql: str, values: Sequence[Any]) -> list[str]:
-        """Run a query that selects one column, and return its values."""
         return [value for (value,) in self.select(sql, values)]
 
 
 def ids_query(
     seeks: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int | None, *, offset: int = 0
 ) -> Query:
-    """Return a query for the task IDs of the rows `g` that the seeks find and that meet the conditions.
-
-    `direction` is ASC or DESC. With a `limit`, each seek stops after as many rows as the page could need from it.
-    """
+    """Return a query for the task IDs of the rows `g` that the seeks find and that meet the conditions."""
     where = "".join(f" AND {sql}" for sql, _ in conditions)
     condition_values = [value for _, values in conditions for value in values]
     seek_limit = page = ""

@@ -19,5 +19,4 @@ def encode_tags(tags: Sequence[str]) -> str | None:
 
 
 def decode_tags(column: str | None) -> tuple[str, ...]:
-    """Return the tags in the column `orbit_task.tags`."""
     return () if column is None else tuple(json.loads(column))

@@ -69,7 +69,6 @@ class Retry(Message):
             yield range_fault("max_backoff_ms", self.max_backoff_ms, lowest, limits.RETRY_BACKOFF_MS_MAX)
 
     def with_defaults(self) -> "Retry":
-        """Return the policy with every omitted number filled in."""
         if self.mode == "NEVER":
             return Retry(self.mode, _given(self.max_attempts, 1), 0, 0, 1)
         initial = _given(self.initial_backoff_ms, limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
@@ -135,7 +134,6 @@ STORED_OPTIONS: Final = StoredOptions.__struct_fields__
 
 
 def stored_options(task: object) -> dict[str, Any]:
-    """Return the `StoredOptions` of a request, a row or a view of a task, by name."""
     return {name: getattr(task, name) for name in STORED_OPTIONS}
 
 

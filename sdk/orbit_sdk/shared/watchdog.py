@@ -25,8 +25,7 @@ class Request:
     If that is None, the call may take any time, and is cut only if the database's machine stops acknowledging packets.
     """
 
-    # The file descriptor of the connection's socket, or a function that returns it, which is called in the watchdog's
-    # thread. With None, the request is not watched.
+    # The socket's descriptor, or a function that returns it in the watchdog's thread. With None, nothing is watched.
     descriptor: int | Callable[[], int | None] | None
     seconds_max: float | None
     due_at: float = 0.0  # when the watchdog first looks at it
@@ -46,8 +45,7 @@ class Watchdog:
             os.register_at_fork(after_in_child=self._reset)  # A child must not shut down its parent's sockets.
 
     def _reset(self) -> None:
-        # The lock is reentrant, because the garbage collector can call `forget` for an abandoned cursor while this
-        # thread holds it.
+        # Reentrant, because the garbage collector can call `forget` for an abandoned cursor while the lock is held.
         self._lock = threading.RLock()
         self._requests: set[Request] = set()
         self._is_running = False
@@ -85,7 +83,6 @@ class Watchdog:
 
 
 def _cut_if_silent(request: Request) -> None:
-    """Cut a due request if it has a time limit, or if the database's machine has stopped acknowledging packets."""
     descriptor = request.descriptor() if callable(request.descriptor) else request.descriptor
     if descriptor is None or descriptor < 0:
         return
@@ -108,10 +105,7 @@ def _retransmissions(sock: socket.socket) -> int:
 
 @contextmanager
 def borrowed_socket(descriptor: int) -> Iterator[socket.socket]:
-    """Yield the driver's own socket, and leave it open.
-
-    It is not duplicated, because the process may have run out of file descriptors.
-    """
+    """Yield the driver's own socket, and leave it open. The process may have no descriptor left for a duplicate."""
     # Without SOCK_NONBLOCK, a default timeout of the program would make the driver's socket non-blocking.
     sock = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
     try:

@@ -20,9 +20,8 @@ _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a c
 class CancelWaits:
     """The entries of a relay's batches that wait for cancels.
 
-    A relay handles one batch in each round. A waiting entry stays due for one round, in which the cancels are usually
-    delivered. After that it is postponed for a moment, so that it does not fill the batches while a large cancel is in
-    progress. If a cancel is itself postponed, it is not delivered in this round, so the entry is postponed at once.
+    A waiting entry stays due for one round, in which the cancels are usually delivered. After that, or at once if a
+    cancel is itself postponed, it is postponed for a moment, so that it does not fill the batches.
     """
 
     def __init__(self, table: OutboxTable) -> None:
@@ -31,7 +30,6 @@ class CancelWaits:
         self._waited: set[int] = set()  # the IDs of those that waited in the previous batch
 
     def begin_batch(self) -> None:
-        """Start a new batch, and remember which entries waited in the previous one."""
         self._waited, self._waiting = self._waiting, set()
 
     def sendable(self, batch: Sequence[Entry]) -> list[Entry]:
@@ -39,13 +37,11 @@ class CancelWaits:
 
         The cancels are read after the batch, so that they include those that were committed together with an entry.
         """
-        # `burst` identifies an entry's debounce group, and is None without a debounce.
         calls = [entry for entry in batch if not entry.is_canceled]
         unique_or_debounced = [entry.id for entry in calls if entry.burst is not None or _UNIQUE in entry.request]
         if not unique_or_debounced:
             return list(batch)
         statement = _behind_cancels_statement(self._table.by_index("PRIMARY"), unique_or_debounced)
-        # By the ID of each entry that must wait: whether one of its cancels is itself postponed.
         cancel_postponed_by_id = dict(self._table.execute(statement, self._table.timestamp(), self._table.destination))
         self._waiting |= {entry_id for entry_id, is_postponed in cancel_postponed_by_id.items() if not is_postponed}
         held = cancel_postponed_by_id.keys() - (self._waiting - self._waited)
@@ -59,12 +55,10 @@ def _behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     Each row has an entry's ID, and whether one of those cancels is postponed. The parameters are the current time and
     the destination. `entries_by_id` is the table of entries with a hint for its primary key.
     """
-    # `queue` reads the high bits of an entry's column `fairness_hash`, which identify its queue. It is NULL for a
-    # cancel whose task has no entry, and for an entry from before 1.6, whose hash lacks those bits. The COALESCE below
-    # makes such an unknown queue match every queue.
+    # `queue` is NULL for a cancel whose task has no entry, and for an entry from before 1.6. The COALESCE below makes
+    # such an unknown queue match every queue.
     queue = f"CASE WHEN fairness_hash >= {FIRST_WITH_QUEUE} THEN fairness_hash >> {KEY_BITS} END"
-    # For each queue, this finds the time of the oldest due cancel, and that of the oldest postponed one. It reads only
-    # cancels that can matter: those of a debounced or unique entry, and those without an entry (`request IS NULL`).
+    # Only the cancels of a debounced or unique entry, and those without an entry (`request IS NULL`), can matter.
     cancels = (
         f"SELECT {queue} AS queue_hash, CASE WHEN c.next_attempt_at > %s THEN 1 ELSE 0 END AS is_postponed,"
         " MIN(c.created_at) AS requested_at"

@@ -16,14 +16,13 @@ def with_storable_text(execute: Callable[..., ResultT], statement: str, *values:
     """Run a statement that stores an error's message. If the database lacks a character, escape the texts."""
     try:
         return execute(statement, *values)
-    except Exception as error:  # This package does not import Django's errors.
+    except Exception as error:
         if not is_character_error(error):
             raise
     return execute(statement, *(escaped(value) if isinstance(value, str) else value for value in values))
 
 
 def is_character_error(error: Exception) -> bool:
-    """Whether the database or its driver refused a statement because of a character in it."""
     if isinstance(error, UnicodeEncodeError):
         return True
     state = getattr(error.__cause__, "sqlstate", None) or getattr(error.__cause__, "pgcode", None)

@@ -1,11 +1,10 @@
-"""Delivers the *commands* that are stored next to the entries: cancels, signals and changes of schedules.
+"""Delivers the commands.
 
-The commands of one task or schedule share a `reference`. They are delivered in the order in which they were written,
-after the task's entry. Each is idempotent, so several relays can deliver the same one.
+Those with one reference are delivered in the order in which they were written, after the task's entry. Each is
+idempotent, so several relays can deliver the same one.
 
-The commands of one transaction form a *group*, and have the same `next_attempt_at`. A request takes one *page* of due
-commands. A large group can fill many pages, and must not delay a single cancel or signal that follows it. So if the
-first page is full, the round also takes a page of later groups, and delivers that page first.
+A group's commands have the same `next_attempt_at`. A request takes one *page* of due commands. A large group must not
+delay a single cancel or signal that follows it, so if the first page is full, a page of later groups goes first.
 
 Ending a task can let another start, which a later page was to cancel. A group that continues beyond the page is the
 *cut group*, and Orbit may *defer* its cancels. They are sent again at the end of their group
@@ -60,8 +59,6 @@ class _Page(NamedTuple):
 
 
 class _Item(NamedTuple):
-    """A command in a request."""
-
     command: Command
     due: _Due
     row: Row
@@ -87,7 +84,6 @@ class Commands:
         self._statuses: Counter[str] = Counter()
 
     def deliver_due(self) -> Counter[str]:
-        """Deliver some of what is due, and count the statuses of the commands."""
         self._statuses = Counter()
         for page in self._due_pages():
             if not self._orbit.is_unreachable:
@@ -101,7 +97,6 @@ class Commands:
         return {cancel.entry_id: tree_cancels.reason_in(cancel.payload) for cancel in reversed(cancels)}
 
     def _due_pages(self) -> list[_Page]:
-        """Return the pages of this round, in the order in which to deliver them."""
         first = self._page(after=None)
         large_group = first.cut_group
         while large_group is not None:
@@ -109,7 +104,7 @@ class Commands:
             is_filled_by_one_group = later.cut_group is not None and later.references[0].group == later.cut_group
             if not is_filled_by_one_group:
                 return [later, first]
-            large_group = later.cut_group  # That group is large too, so skip it as well.
+            large_group = later.cut_group
         return [first]
 
     def _page(self, *, after: datetime | None) -> _Page:
@@ -130,7 +125,6 @@ class Commands:
         return _Page(list(references.values()), cut_group=rows[-1][0] if len(rows) == CANCELS_MAX else None)
 
     def _pending(self, references: Sequence[str]) -> dict[str, list[Command]]:
-        """Read the pending commands that have these references, oldest first."""
         if not references:
             return {}
         # The state is selected instead of filtered on. With a condition on it, stale statistics could make the database
@@ -244,7 +238,6 @@ class Commands:
         return by_command
 
     def _record(self, answers: Sequence[tuple[Command, Answer]]) -> None:
-        """Delete the delivered commands, and store the answers of the others."""
         postponed: set[str] = set()  # references
         for command, answer in answers:
             if answer.status == Status.REFUSED:

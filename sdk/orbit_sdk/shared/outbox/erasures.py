@@ -1,9 +1,8 @@
 """Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
 
 Until then, the command `orbit_recover` may need the arguments, to send the entry again after Orbit was restored from a
-backup. So each sensitive entry has an *erasure*: a reminder in the table of commands. Its state is DEFERRED, because it
-waits for the task's end. Whenever an erasure is due, a relay asks Orbit whether the task has ended. If so,
-it erases the arguments and deletes the erasure. If not, it checks again after a longer interval.
+backup. So each sensitive entry has an *erasure*: a reminder in the table of commands, at which a relay asks Orbit
+whether the task has ended.
 """
 
 import hashlib
@@ -19,7 +18,7 @@ from .statements import COMMAND_TABLE, ENTRY_TABLE
 from .table import DUE_ERASURES, OutboxTable
 
 ERASED = "erased"  # An erased request has its payload's digest under this name. Servers refuse such a request.
-ACTION, STATE = "ERASE", "DEFERRED"  # the columns `action` and `state` of an erasure
+ACTION, STATE = "ERASE", "DEFERRED"
 ERASURES_PER_ROUND = 32
 
 
@@ -41,7 +40,6 @@ def erase_due(table: OutboxTable, orbit: Orbit) -> bool:
         elif not _erase(table, orbit, erasure.id, erasure.entry_id):
             if orbit.is_unreachable:  # The rest stay due, because another relay may reach Orbit.
                 return False
-            # The next pause is about as long as all earlier ones together, up to a limit.
             due_at = table.timestamp(seconds=seconds_to_next_check(erasure.next_attempt_at - erasure.created_at))
             table.execute(f"UPDATE {COMMAND_TABLE} SET next_attempt_at = %s WHERE id = %s", due_at, erasure.id)
     return len(erasures) == ERASURES_PER_ROUND or any(erasure.action != ACTION for erasure in erasures)

@@ -15,8 +15,6 @@ _LAST_LINE = '{"complete": true}'
 
 
 class ExportedEntry(NamedTuple):
-    """One line of the file: an entry's idempotency key, its request as JSON text, and what is known of its task."""
-
     key: str
     request: str
     task_id: str  # empty while the entry is pending

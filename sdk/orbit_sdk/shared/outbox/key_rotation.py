@@ -3,11 +3,9 @@
 The relay first reads a batch without regard to keys. If that batch is full, others may be waiting behind it, so half of
 it is given to the *rotation*: to the queues in turn, and within each queue to its keys in turn.
 
-An entry's `fairness_hash` has the queue in its high bits and the key in its low bits. The relay walks an index in that
-order and jumps over the rest of each key that fills a page, so a batch reads only a few pages however large the backlog
-is. Entries without a key count as one more key, and the entries of SDKs that hash only the key count as one more queue.
-
-Below, a `key` is a whole fairness hash, and a *page* is one read of that index.
+The relay walks an index in the order of `fairness_hash` and jumps over the rest of each key that fills a *page* (one
+read), so a batch reads only a few pages however large the backlog is. Entries without a key count as one more key, and
+the entries of SDKs that hash only the key count as one more queue. Below, a `key` is a whole fairness hash.
 """
 
 from collections.abc import Collection, Sequence
@@ -22,7 +20,7 @@ PAGE_ENTRIES = 32
 QUEUE_BITS, KEY_BITS = 24, 36
 FIRST_WITH_QUEUE = 1 << 62  # Hashes that include a queue begin here. Those of older SDKs are lower.
 
-Queue = range  # A queue is represented by the range of the fairness hashes that its entries can have.
+Queue = range
 
 
 class KeyRotation:
@@ -35,12 +33,8 @@ class KeyRotation:
         self._last_due: dict[Queue, dict[int, list[int]]] = {}  # the last batch's due entry IDs, by queue and key
 
     def share(self, batch: Sequence[Entry]) -> list[Entry]:
-        """Give half of a full batch to the rotation, and return the new batch.
-
-        The rotation's entries alternate with the first entries of `batch`. The new batch has the same size, unless one
-        of the added entries is no longer pending.
-        """
-        rotation_size = (len(batch) + 1) // 2  # how many entries the rotation contributes: half of the batch
+        """Return a batch in which the rotation's entries alternate with the first entries of the full `batch`."""
+        rotation_size = (len(batch) + 1) // 2
         queues = self._next_queues(min(QUEUES, rotation_size))
         due_by_queue = {}
         for queue in queues:
@@ -59,11 +53,7 @@ class KeyRotation:
         return [entries[entry_id] for entry_id in chosen if entry_id in entries]
 
     def put_back(self, entry_ids: Collection[int]) -> None:
-        """Give back their turn to the keys and queues that `share` has passed, but that had nothing sent.
-
-        A relay calls this with the entries that did not fit into its request or transaction. A key has missed its turn
-        if its first entry is among them. A queue has missed its turn if all its keys have.
-        """
+        """Give back their turn to the keys and queues that `share` has passed, but whose entries did not fit."""
         # In reverse, so that the earliest missed queue is next.
         for queue, due_by_key in reversed(self._last_due.items()):
             missed_keys = [key for key, ids in due_by_key.items() if ids[0] in entry_ids]
@@ -78,15 +68,13 @@ class KeyRotation:
         """Advance past up to `limit` queues that have pending entries. After the last queue, begin again."""
         queues: list[Queue] = []
         while len(queues) < limit:
-            # A page lists the pending entries after a hash, as (ID, fairness hash, whether it is due).
             page = self._table.pending_by_key(self._after_queue, 1)
             if page:
                 ((_, key, _),) = page
                 queues.append(_queue_of(key))
-                self._after_queue = queues[-1].stop - 1  # the highest hash of that queue
+                self._after_queue = queues[-1].stop - 1
                 continue
-            # This is the end of the index. Search on from its start only if no queue has been found yet, so that no
-            # queue is listed twice.
+            # Search on from the index's start only if no queue has been found yet, so that none is listed twice.
             nothing_is_pending = self._after_queue == BEFORE_ALL_KEYS
             self._after_queue = BEFORE_ALL_KEYS
             if queues or nothing_is_pending:
@@ -94,11 +82,7 @@ class KeyRotation:
         return queues
 
     def _next_keys(self, queue: Queue, limit: int, pages: int) -> dict[int, list[int]]:
-        """Advance past up to `limit` keys that have due entries, and return the IDs of their oldest ones, by key.
-
-        This reads at most `pages` pages. Each begins after the last key of the previous page, and so skips that key's
-        remaining entries.
-        """
+        """Advance past up to `limit` keys that have due entries, and return the IDs of their oldest ones, by key."""
         due_by_key: dict[int, list[int]] = {}
         for _ in range(pages):
             page = self._table.pending_by_key(self._after_key.get(queue, queue.start - 1), PAGE_ENTRIES)
@@ -116,15 +100,11 @@ class KeyRotation:
 
 
 def counts_from_acceptance(fairness_hash: int) -> bool:
-    """Return whether an entry's delay and deadline count from its acceptance, instead of from the call.
-
-    That is so for the entries of releases before 1.6, which are recognized by a hash that includes no queue.
-    """
+    """Whether the entry is from before 1.6, so that its delay and deadline count from acceptance, not from the call."""
     return fairness_hash < FIRST_WITH_QUEUE
 
 
 def _queue_of(fairness_hash: int) -> Queue:
-    """Return the range of hashes that belong to the same queue as this one."""
     if fairness_hash < FIRST_WITH_QUEUE:
         return range(FIRST_WITH_QUEUE)
     queue_hash = fairness_hash >> KEY_BITS
@@ -132,5 +112,4 @@ def _queue_of(fairness_hash: int) -> Queue:
 
 
 def _alternating(*id_lists: Sequence[int]) -> list[int]:
-    """Return the first ID of each list, then the second of each, and so on, without repetitions."""
     return [entry_id for entry_id in dict.fromkeys(chain(*zip_longest(*id_lists))) if entry_id is not None]

@@ -1,11 +1,9 @@
 """Decides when a relay deletes sent entries: when Orbit has deleted an entry's succeeded task, or after `KEPT`.
 
-The server's setting ORBIT_RETAIN_SUCCEEDED can give succeeded tasks a *period* of their own, after which Orbit deletes
-them. Their entries can then go too. But an outbox does not know how its tasks ended.
-
-So the relay sends Orbit the idempotency keys of the entries that are older than the period. Orbit answers with the keys
-that it *releases*, and the relay deletes those entries. The request also tells Orbit that the entries will not be sent
-again (docs/internals/decisions/history.md). All other entries are deleted by their age alone.
+The server's setting ORBIT_RETAIN_SUCCEEDED can give succeeded tasks a *period* of their own, but an outbox does not
+know how its tasks ended. So the relay sends Orbit the idempotency keys of the entries that are older than the period,
+and deletes those that Orbit *releases*. The request also tells Orbit that the entries will not be sent again
+(docs/internals/decisions/history.md).
 """
 
 import time
@@ -18,8 +16,7 @@ from .table import BEFORE_ALL_KEYS, OutboxTable, Timestamp
 
 KEPT = timedelta(days=30)
 SHORTEST_PERIOD = timedelta(days=1)  # No server has a shorter period, so younger entries need no request.
-# How much longer than the period a relay waits before it asks. A task's period starts when the task ends, which is
-# later than the sending of its entry.
+# A relay asks this much later, because a task's period starts when the task ends, not when its entry is sent.
 LAG = timedelta(hours=1)
 REVISIT_SECONDS = 12 * 3600  # how often Orbit is asked again about the entries that had to stay
 KEYS_MAX = 200  # of one request
@@ -41,14 +38,12 @@ class Release(NamedTuple):
 
 
 class Pruner:
-    """Deletes old entries in batches. `release` asks Orbit which of some idempotency keys it no longer needs."""
-
     def __init__(self, table: OutboxTable, release: Callable[[Sequence[str]], Release]) -> None:
         self._table = table
         self._release = release
-        self._due_at = 0.0  # the monotonic time of the next search
+        self._due_at = 0.0
         self._after: SentEntry | None = None  # the last entry that Orbit was asked about
-        self._revisit_at = 0.0  # the monotonic time at which to begin again at the oldest entry
+        self._revisit_at = 0.0
 
     def step_if_due(self, kept: timedelta | None = None) -> bool:
         """Delete one batch, and return whether there may be more. `kept` replaces the server's retention."""
@@ -84,11 +79,10 @@ class Pruner:
         if not has_old_entry:
             return False
         days = self._release([]).days  # Without keys, this only asks for the period.
-        if days is None:  # Succeeded tasks have no period of their own, so only an entry's age counts.
+        if days is None:
             return self._expire(KEPT)
         period = timedelta(days=days)
-        # `_expire` deletes entries without asking Orbit. Its age is at least a day longer than the period, so that
-        # `_delete_released` gets to ask about each entry first.
+        # `_expire` does not ask Orbit, so it waits a day longer and lets `_delete_released` ask first.
         return self._delete_released(period + LAG) or self._expire(max(KEPT, period + timedelta(days=1)))
 
     def _delete_released(self, age: timedelta) -> bool:
@@ -109,7 +103,6 @@ class Pruner:
         return len(entries) == KEYS_MAX
 
     def _sent(self, before: datetime, after: SentEntry | None, limit: int) -> list[SentEntry]:
-        """Read the oldest entries that were sent before a moment, and follow the entry `after`."""
         table, moment = self._table, self._table.moment(before)
         # `updated_at` leaves out an old entry that has only just been sent. It may still be in another relay's request,
         # and Orbit needs its idempotency key to recognize that request as a duplicate.

@@ -1,11 +1,11 @@
-"""One *round* of a relay: it sends a batch of entries, delivers the due commands, and erases sensitive arguments.
+"""Runs the rounds of a relay.
 
 An entry stays PENDING until its outcome is known. After a lost response, an unknown commit or a crash, it is sent again
 with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send one
 entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
 
-In a *backlog*, at least a full batch is due. Entries are then sent by priority, but every fourth batch takes those that
-have been due longest, so that none starves. Queues and fairness keys share such a batch (`key_rotation.py`).
+A backlog is sent by priority, but every fourth batch takes the entries that have been due longest, so that none
+starves. Queues and fairness keys share such a batch (`key_rotation.py`).
 
 The relay keeps only two orders: that of a sequence (`sequences.py`), and that of a cancel and a later call which could
 merge with its task (`cancels.py`). Orbit decides everything else. A debounced call that a newer one has overtaken is
@@ -87,10 +87,7 @@ class Rounds:
         return result
 
     def _find_work(self) -> Work:
-        """Read what is due, with the entries sorted for sending.
-
-        This takes one statement, or two when a backlog begins. Without a backlog, one batch has everything that is due.
-        """
+        """Read what is due, sorted for sending. This takes one statement, or two when a backlog begins."""
         order = next(self._orders)
         work = None if self._has_backlog else self._table.find_work(self._batch)
         if work is None or len(work.entries) == self._batch:
@@ -102,12 +99,10 @@ class Rounds:
         return work
 
     def _batch_of(self, work: Work) -> list[Entry]:
-        """Choose the entries to send: share a full batch between queues and keys, and keep it within one request."""
         entries = work.entries
         if work.has_keys and len(entries) == self._batch:
             entries = self._rotation.share(entries)
         fitting = self._table.first_that_fit(entries)
-        # The queues and keys of the entries that did not fit keep their turn for the next batch.
         self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
         return fitting
 
@@ -154,7 +149,6 @@ class Rounds:
         return Row(members, entry.request)
 
     def _changes(self, entry: Entry, answer: Answer) -> Changes:
-        """Return the values that record Orbit's answer in the entry."""
         error: Changes = {"error_code": answer.code[:64], "error_message": answer.message}
         if answer.status == Status.DONE:
             return {"state": "SENT", "task_id": answer.task_id, **error}

@@ -8,8 +8,7 @@ Each row has a `kind`, and these members:
     SIGNAL    task_id, name, payload
     SCHEDULE  reference, position, written_at, name, deleted, times; optionally task and own_options
 
-`task_id` can be a reference. A call with `cancel` is a *tombstone*: it takes its idempotency key with a task that is
-canceled on arrival, so that a copy of the call in a stalled request is only a duplicate.
+`task_id` can be a reference. A call with `cancel` is a tombstone.
 """
 
 import json

@@ -4,13 +4,8 @@ A request always begins with a sequence's oldest pending entry, and leaves none 
 and none after one that it refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need
 no lock.
 
-A relay's batch can have any entries of a sequence, such as the fifth and sixth while the first is postponed. So it
-passes the batch to `Sequences.choose`, which swaps them for the sequence's oldest entries, or leaves them out. With the
-answers, the relay calls `stop_at` for each entry that stays pending, and skips the entries that then `must_wait`.
-Finally it calls `remove_sent`.
-
-The oldest entries are found in `PLACE_TABLE`. Each unsent entry of a sequence has a row there, its *place*, with the
-entry's ID and a *digest* that identifies the sequence.
+Each unsent entry of a sequence has a row in `PLACE_TABLE`, its *place*, with the entry's ID and a *digest* that
+identifies the sequence.
 """
 
 from collections import Counter, defaultdict
@@ -27,11 +22,11 @@ _INDEX = "orbit_outbox_by_sequence"
 
 
 class _Place(NamedTuple):
-    """The state of the unsent entry that a place lists. The values come from the entry, not from the place's row."""
+    """The state of the unsent entry that a place lists."""
 
     id: int
     state: str
-    queue_hash: int  # identifies its queue: the high bits of `fairness_hash`
+    queue_hash: int
     next_attempt_at: Timestamp
     is_due: bool
     # An atomic task has enqueued the call in an `on_commit` callback, and the entry was written before the commit. It
@@ -48,16 +43,13 @@ class _Place(NamedTuple):
 
 
 class Sequences:
-    """The sequences in a relay's current batch."""
-
     def __init__(self, table: OutboxTable) -> None:
         self._table = table
-        self._cancel_waits = CancelWaits(table)  # Unique and debounced entries wait for earlier cancels.
+        self._cancel_waits = CancelWaits(table)
         self._digests: dict[int, str] = {}  # the sequence of each entry in the batch that has one, by entry ID
         self._stopped_at: dict[str, int] = {}  # the ID of the first entry that stays pending, by digest
 
     def begin_batch(self) -> None:
-        """Forget the previous batch, so that no entry must wait."""
         self._digests, self._stopped_at = {}, {}
 
     def choose(self, batch: Sequence[Entry]) -> list[Entry]:
@@ -96,10 +88,7 @@ class Sequences:
         self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
     def _digests_of(self, batch: Sequence[Entry]) -> dict[int, str]:
-        """Return the digest of each entry's sequence, by entry ID, for the entries that have a place.
-
-        An entry that has lost its place has been sent by another relay, so sending it again changes nothing.
-        """
+        """An entry that has lost its place has been sent by another relay, so sending it again changes nothing."""
         ids = [entry.id for entry in batch if sequence_key_in(entry.request) is not None]
         if not ids:
             return {}
@@ -108,9 +97,7 @@ class Sequences:
     def _in_order(self, batch: Sequence[Entry]) -> Iterator[int]:
         """Yield the IDs to send, with each sequence's entries replaced by its oldest ones.
 
-        For example, if the batch has a sequence's fifth and sixth entries, its first and second take their positions.
-        If a sequence's first entry cannot be sent, its entries in the batch are postponed, so that they do not fill the
-        next batches too.
+        If a sequence's first entry cannot be sent, its entries are postponed, so that they do not fill later batches.
         """
         entries_per_sequence = Counter(self._digests.values())
         oldest = self._oldest(entries_per_sequence)
@@ -132,10 +119,7 @@ class Sequences:
         self._table.postpone(postponed)
 
     def _oldest(self, counts: Mapping[str, int]) -> dict[str, list[_Place]]:
-        """Read the oldest pending entries, by the digest of their sequence.
-
-        `counts` says how many of each sequence are wanted. A list can be longer, or shorter if the sequence has fewer.
-        """
+        """Read at least `counts` of each sequence's oldest pending entries, if it has that many."""
         oldest: dict[str, list[_Place]] = {}
         limits = counts
         while limits:
@@ -144,9 +128,8 @@ class Sequences:
             for digest in limits:
                 unsent = [places[entry_id] for entry_id in ids_by_digest[digest] if entry_id in places]
                 oldest[digest] = [place for place in unsent if place.state == "PENDING"]
-            # Some places belong to entries that were sent or refused. If too few others remain, and the sequence may
-            # have more, read four times as many. That read begins at the start again, because a transaction may have
-            # committed lower IDs meanwhile.
+            # Some places belong to sent or refused entries, so too few may remain. The next read begins at the start
+            # again, because a transaction may have committed lower IDs meanwhile.
             limits = {
                 digest: limit * 4
                 for digest, limit in limits.items()
@@ -155,7 +138,6 @@ class Sequences:
         return oldest
 
     def _first_ids(self, limits: Mapping[str, int]) -> defaultdict[str, list[int]]:
-        """Read the IDs of each sequence's first places. `limits` says how many, and both are by digest."""
         source = f"SELECT id, digest FROM {self._table.by_index(_INDEX, PLACE_TABLE)} WHERE digest = %s"
         statement = " UNION ALL ".join(
             f"SELECT * FROM ({source} ORDER BY id LIMIT {limit:d}) part{number}"
@@ -167,10 +149,7 @@ class Sequences:
         return ids_by_digest
 
     def _read_unsent(self, ids: Sequence[int]) -> dict[int, _Place]:
-        """Read the unsent entries among these, by ID.
-
-        This also writes: it deletes the places of the other entries.
-        """
+        """Read the unsent entries among these, and delete the places of the others."""
         if not ids:
             return {}
         statement = (
@@ -184,17 +163,14 @@ class Sequences:
         return unsent
 
     def _remove(self, ids: Sequence[int]) -> None:
-        """Delete the places of these entries."""
         if ids:
             delete(self._table.connection, ids, PLACE_TABLE)
 
 
 def sequence_key_in(request: str) -> str | None:
-    """Return the sequence key of an entry's request, if it has one."""
     key = member_of(request, "sequence_key")
     return key if isinstance(key, str) else None
 
 
 def _sendable_together(places: Sequence[_Place]) -> Iterator[_Place]:
-    """Yield the places of a sequence in order, and stop at the first that cannot go in the same request."""
     return takewhile(lambda place: place.can_go_with(places[0]), places)

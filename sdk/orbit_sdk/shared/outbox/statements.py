@@ -24,7 +24,7 @@ def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> N
     if not changes:
         return
     updated = _update_without_message(database, changes, guard)
-    if updated < len(changes):  # The shortcut did not apply, or has left some entries out.
+    if updated < len(changes):
         updated += _update(database, changes, guard)
     # The update of a single entry waits for its lock, so only an update of several can have skipped a locked one.
     if updated != len(changes) and len(changes) != 1:
@@ -32,7 +32,6 @@ def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> N
 
 
 def _update_one_by_one(database: Any, changes: Mapping[int, Changes], guard: str) -> None:
-    """Apply the changes to the entries that still meet `guard`, and wait for the lock of each in turn."""
     with database.cursor() as cursor:
         cursor.execute(f"SELECT id, {guard} FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(changes)})")
         states = cursor.fetchall()
@@ -58,8 +57,7 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
 def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
     """Delete the rows that list these entries under their tags and sequences. `entry_ids` must not be empty.
 
-    The table of tags is read only if one of the entries has tags, and likewise the table of places for sequences. In a
-    project that does not use a feature, the relay may have no grant on its table.
+    Each table is read only if an entry needs it, because the relay may have no grant on that of an unused feature.
     """
     requests = f"SELECT id, request FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(entry_ids)})"
     with database.cursor() as cursor:
@@ -74,10 +72,7 @@ def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
 
 
 def member_of(request: str, name: str) -> object:
-    """Return a top-level member of an entry's request, or None.
-
-    Searching the text only rules a member out, because the payload can contain the same name.
-    """
+    """Return a top-level member of a request, or None. A search is not enough: the payload can have the same name."""
     if f'"{name}"' not in request:
         return None
     try:
@@ -133,18 +128,16 @@ def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
     else:
         statement = f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
     execute = partial(_count_changed, database)
-    return with_storable_text(execute, statement, *values)  # This escapes characters that the database lacks.
+    return with_storable_text(execute, statement, *values)
 
 
 def _count_changed(database: Any, statement: str, *values: Any) -> int:
-    """Run an UPDATE, and return its count of rows."""
     with database.cursor() as cursor:
         cursor.execute(statement, values)
         return int(cursor.rowcount)
 
 
 def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
-    """Return the SET clause and its parameters. A column whose value differs between the entries gets a CASE."""
     clauses: list[str] = []
     parameters: list[Any] = []
     for column in dict.fromkeys(column for change in changes.values() for column in change):

@@ -1,15 +1,9 @@
-"""Runs the relay's SQL on the outbox: it reads what is due, updates entries, and finds and deletes old ones.
+"""Runs the relay's SQL on the outbox.
 
 The statements are plain SQL, because building them with the ORM takes several times longer than running them. They must
-also stay fast when the outbox suddenly has a *backlog*, which is at least a full batch of due entries. The databases'
-statistics usually say that nothing is pending, so their planners would scan or sort the whole backlog. Much of this
-module prevents that:
-
-- MySQL and SQLite get index hints.
-- PostgreSQL has no hints. Values are hidden from its planner in subqueries such as `(SELECT 'PENDING')`, so that it
-  cannot look them up in its statistics.
-- On PostgreSQL, a long transaction keeps the dead rows of sent entries at the start of the index. Reads then begin at a
-  bookmark behind those rows (see `shared/bookmarks.py`).
+also stay fast in a sudden backlog. The databases' statistics usually say that nothing is pending, so their planners
+would scan or sort all of it. MySQL and SQLite therefore get index hints. PostgreSQL has none, so values are hidden from
+its planner in subqueries such as `(SELECT 'PENDING')`. Its reads also skip dead rows (`shared/bookmarks.py`).
 """
 
 import hashlib
@@ -57,7 +51,7 @@ Timestamp = datetime | str | None  # as the database driver takes or returns it
 
 
 class Entry(NamedTuple):
-    """The columns of a pending entry that the relay needs. `burst` identifies its debounce group."""
+    """The columns of a pending entry that the relay needs."""
 
     id: int
     key: str
@@ -89,7 +83,7 @@ class Work(NamedTuple):
     entries: list[Entry]
     has_commands: bool  # A command is due. It counts even if its entry is due and must be sent first.
     has_keys: bool  # There is a backlog, and its entries differ in their queues or fairness keys.
-    has_erasures: bool  # The erasure of a sensitive entry's arguments is due.
+    has_erasures: bool
 
 
 class OutboxTable:
@@ -118,7 +112,6 @@ class OutboxTable:
         """Return whether anything may be due within `seconds`. PostgreSQL plans this much faster than `find_work`."""
         if self.bookmarks.has_old_snapshot:  # The query would read the dead rows, so assume that there is work.
             return True
-        # The three parts of the statement, for entries, commands and erasures, take the same parameters.
         return bool(self._rows(_ANY_DUE, [self.destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
@@ -138,8 +131,7 @@ class OutboxTable:
         elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
             pending = _PENDING_BY_AGE + self._after_bookmark()
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
-        # `fairness_hash` combines an entry's queue and fairness key. So the backlog has several queues or keys if its
-        # lowest hash is below its highest. The search begins after BEFORE_ALL_KEYS, which is below every real hash.
+        # The backlog has several queues or keys if its lowest hash is below its highest.
         keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
         return self._work(
             f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._limit_clause(limit)}",
@@ -148,11 +140,7 @@ class OutboxTable:
         )
 
     def _work(self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = ()) -> Work:
-        """Read the due entries and the flags of `Work` with one statement.
-
-        `source` is the query for the entries, from its table on. `keys_differ` is the SQL for the flag `has_keys`, and
-        `key_values` are its parameters. The flags come in one extra row that has no ID.
-        """
+        """Read the due entries from `source`, and the flags of `Work` in one extra row that has no ID."""
         now = self.timestamp()
         statement = self._work_statement(source, keys_differ)
         entry_values = [self.destination, now]
@@ -168,7 +156,6 @@ class OutboxTable:
         return Work(due, bool(has_commands), bool(has_keys), bool(has_erasures))
 
     def _work_statement(self, source: str, keys_differ: str) -> str:
-        """Return the union of the entries and the row of flags. The flags are the last three columns of every row."""
         flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures"
         entries = f"(SELECT {self._entry_columns()}, {flags} FROM {source})"
         # SQLite allows no parentheses around a part of a union, so it gets a subquery. The other databases do not,
@@ -181,7 +168,6 @@ class OutboxTable:
         return f"{entries} UNION ALL SELECT {'NULL, ' * len(Entry._fields)}{flag_values}"
 
     def _entry_columns(self) -> str:
-        """Return the SQL for the fields of `Entry`."""
         size = "LENGTH(CAST(request AS BLOB))" if self.connection.vendor == "sqlite" else "OCTET_LENGTH(request)"
         computed = {
             "request": f"CASE WHEN {size} <= {SMALL_REQUEST_BYTES} THEN request ELSE '' END AS small_request",
@@ -191,7 +177,6 @@ class OutboxTable:
         return ", ".join(computed.get(name) or self.connection.ops.quote_name(name) for name in Entry._fields)
 
     def still_pending(self, ids: Sequence[int]) -> list[Entry]:
-        """Return those of the entries that are pending."""
         if not ids:
             return []
         source = f"{self.by_index('PRIMARY')} WHERE id IN ({id_list(ids)})"
@@ -246,7 +231,6 @@ class OutboxTable:
         return self._rows(statement, [self.timestamp(), self.destination, after])
 
     def postpone(self, due_at_by_id: Mapping[int, Timestamp]) -> None:
-        """Set when these entries are due, if they are still pending."""
         changes = {entry_id: {"next_attempt_at": due_at} for entry_id, due_at in due_at_by_id.items()}
         statements.update_where(self.connection, changes, "state = 'PENDING'")
 
@@ -270,11 +254,9 @@ class OutboxTable:
         return self._rows(statement, list(values))
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
-        """Return the time that is `seconds` from now, as a parameter of a statement."""
         return self.moment(self.now() + timedelta(seconds=seconds))
 
     def moment(self, value: datetime) -> Timestamp:
-        """Convert a datetime to a parameter of a statement."""
         adapted: Timestamp = self.connection.ops.adapt_datetimefield_value(value)
         return adapted
 
@@ -285,7 +267,6 @@ class OutboxTable:
         return max(0, (stored.astimezone(UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1))
 
     def _keys_after(self) -> str:
-        """Return the FROM and WHERE clauses for a destination's pending entries above a fairness hash."""
         table = self.by_index("orbit_outbox_by_key")
         return f"FROM {table} WHERE {self._in_backlog()} AND fairness_hash > %s{self._seek_hint()}"
 
@@ -309,10 +290,9 @@ class OutboxTable:
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
 
     def _find_bookmark(self, previous: str | None) -> str:
-        """Return the due time at which the pending entries begin. `Bookmarks` calls this to move the bookmark.
+        """Return the due time at which the pending entries begin.
 
-        It ignores `previous`, the last bookmark, and reads from the start of the index. The project's transactions can
-        take any time to commit, so an entry can still appear before that bookmark.
+        It ignores `previous`, because the project's transactions can take any time to commit an entry before it.
         """
         first = (
             f"SELECT next_attempt_at FROM {ENTRY_TABLE} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
@@ -326,18 +306,13 @@ class OutboxTable:
         return f"LIMIT (SELECT {limit:d})" if self.connection.vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:
-        """Return a further condition for MySQL, which is always true and names a column that is in no index.
-
-        If an index has all the columns of a query, MariaDB may read all pending entries in it instead of seeking a
-        range. With this condition, no index has all the columns.
-        """
+        """Name a column that is in no index. MariaDB may scan an index that has all of a query's columns."""
         return " AND LENGTH(task_id) >= 0" if self.connection.vendor == "mysql" else ""
 
     def by_index(self, name: str, table: str = ENTRY_TABLE) -> str:
         return statements.by_index(self.connection, name, table)
 
     def _on_mysql_by_index(self, names: str) -> str:
-        """Return the table's name. On MySQL, force one of these indexes, which are separated by commas."""
         return f"{ENTRY_TABLE} FORCE INDEX ({names})" if self.connection.vendor == "mysql" else ENTRY_TABLE
 
     def _rows(self, statement: str, values: list[Any]) -> list[Any]:

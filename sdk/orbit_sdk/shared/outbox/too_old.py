@@ -11,10 +11,8 @@ _REFUSALS = {"INVALID_ARGUMENT": UNKNOWN_FIELD, "NOT_FOUND": "no such path"}
 
 
 def is_too_old(code: str, message: str) -> bool:
-    """Return whether an upgrade would end a refusal."""
     return code in _REFUSALS and _REFUSALS[code] in message
 
 
 def explanation(message: str) -> str:
-    """Return the error message to store while an entry or command waits for an upgrade."""
     return f"upgrade the server, and then the relay: {message}"

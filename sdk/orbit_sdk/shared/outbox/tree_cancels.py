@@ -1,7 +1,7 @@
 """Writes and reads the payload of a stored cancel.
 
-The payload of a cancel of one task is its reason, as JSON. That of a *tree*, which is a task together with its
-descendants, is `{"tree": {"reason": …}}`, with these optional members beside the reason:
+The payload of a cancel of one task is its reason, as JSON. That of a tree is `{"tree": {"reason": …}}`, with these
+optional members beside the reason:
 
 - `scope`: TAGGED for a cancel by tag.
 - `tag`: the cancel means only the calls with this tag, if several calls share the task.
@@ -57,7 +57,6 @@ def payload_of(reason: str | None, **members: str | bool) -> Payload:
 
 
 def request_of(reference: str, payload: str) -> CancelRequest:
-    """Return the request for a stored cancel."""
     if not is_tree(payload):
         return CancelRequest(_acceptable(json.loads(payload)))
     tree = json.loads(payload)["tree"]

@@ -23,7 +23,6 @@ _DEFAULT_PORTS = ("3306", "5432")
 
 
 def wake_relay(address: bytes) -> None:
-    """Send a wake-up to the socket at `address`. This never waits or raises."""
     # An error means that no relay listens here, or that it has unread wake-ups. Either way, a poll finds the entry.
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         sender.setblocking(False)  # With only MSG_DONTWAIT, Python would retry until `socket.getdefaulttimeout()`.
@@ -31,10 +30,7 @@ def wake_relay(address: bytes) -> None:
 
 
 def socket_address(*, engine: str, name: str, host: str, port: str, destination: str) -> bytes:
-    """Return the socket's name for a database and destination.
-
-    The sender and the relay may spell one database differently, so local hosts and default ports count as not given.
-    """
+    """The sender and the relay may spell a database differently, so local hosts and default ports are left out."""
     if "sqlite" in engine:
         name = os.path.normpath(name)
     if host in _LOCAL_HOSTS or host.startswith("/"):
@@ -44,8 +40,6 @@ def socket_address(*, engine: str, name: str, host: str, port: str, destination:
 
 
 class Listener:
-    """The socket on which a relay receives wake-ups. Close it after use."""
-
     def __init__(self, address: bytes) -> None:
         self._address = address
         self._socket: socket.socket | None = None

@@ -12,8 +12,6 @@ if TYPE_CHECKING:
 
 
 class OrbitCeleryConfig(AppConfig):
-    """Registers the broker `orbit://` with Celery, and the adapter's system checks with Django."""
-
     name = "orbit_sdk.contrib.celery"
     label = "orbit_celery"
     verbose_name = "Celery on Orbit"
@@ -31,19 +29,14 @@ class OrbitCeleryConfig(AppConfig):
             raise ImproperlyConfigured(f"{self.name!r} also needs 'orbit_sdk.contrib.django' in INSTALLED_APPS.")
         from orbit_sdk.contrib.celery import checks, database_checks, internals, transactions
 
-        # Log a warning if this version of Celery lacks a private name that the adapter uses.
         internals.check_project()
-        # Make `result.get()` raise an error in the transaction that has sent the task, where it would wait forever.
         transactions.install()
         register(checks.check_celery)
         register(database_checks.check_database, Tags.database)
         register(checks.check_libraries, Tags.compatibility)
 
     def orbit_library(self, alias: str) -> "TaskLibrary | None":
-        """Return the Celery tasks for the worker of the backend `alias`, or None if another backend carries them.
-
-        When the worker starts, it calls this method of every installed app that has one.
-        """
+        """Return the Celery tasks for a starting worker of the backend `alias`, unless another backend carries them."""
         from orbit_sdk.contrib.celery.project import orbit_backend
         from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 

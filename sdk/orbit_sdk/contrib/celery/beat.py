@@ -1,7 +1,7 @@
 """Makes `celery beat` wait for the database during an outage.
 
 Every scheduler records a run before it sends the task, and only logs a failure to send. Without the wait, the runs that
-are due during an outage would be lost. A *tick* is one call of `Scheduler.tick()`, which sends a due task.
+are due during an outage would be lost.
 """
 
 import logging
@@ -45,13 +45,10 @@ def _tick_when_available(tick: Callable[[], object]) -> object:
 
 
 def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
-    """Call `write`, which stores a message in the outbox. `sending.py` sends every message through this function.
+    """Call `write`, and try again if the connection is lost. During a tick of beat, also wait out an outage.
 
-    If the connection turns out to be lost, `reconnecting` tries once more on a new one. During a tick of beat, this
-    function also waits out an outage and tries again.
-
-    Each further try calls `repeat` instead of `write`. A try that raised may still have committed, so `repeat` must
-    store the message only if it is missing.
+    A try that raised may still have committed, so further tries call `repeat`, which must store the message only if it
+    is missing.
     """
     if not _is_ticking.get():
         return reconnecting(write, repeat)
@@ -82,7 +79,6 @@ def _ping() -> None:
 
 
 def _pause(error: Exception) -> None:
-    """Log the outage, close the connection, and sleep until the next try."""
     _log.warning("Beat is waiting for the database, and will send due tasks late: %s", error)
     with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
         connections[entries.database()].close()  # After a failover, only a new connection reaches the primary.

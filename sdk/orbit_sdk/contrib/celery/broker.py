@@ -6,7 +6,6 @@ SCHEME = "orbit"
 
 
 def uses_orbit(app: Celery) -> bool:
-    """Return whether the app sends its tasks to Orbit."""
     return _is_orbit(app, app.conf.broker_write_url)
 
 
@@ -15,10 +14,7 @@ def reads_from_orbit(app: Celery) -> bool:
 
 
 def _is_orbit(app: Celery, urls: object) -> bool:
-    """Return whether a broker setting selects Orbit.
-
-    Celery takes a list of URLs for failover, of which the first counts here. `broker_transport` overrides their scheme.
-    """
+    """Return whether a broker setting selects Orbit. Of a list of URLs for failover, the first counts."""
     transport = app.conf.broker_transport
     if transport:
         return bool(transport == SCHEME)

@@ -1,10 +1,8 @@
-"""Changes many `Delivery` rows at once, without deadlocks, as for a revoke, a purge or a mass cancel.
+"""Changes many deliveries at once, without deadlocks.
 
 The project's transactions lock deliveries in any order. A bulk change that held some rows while it waited for others
 could deadlock with them. So it works in *parts*, each in its own transaction. The first part is all the rows that
 nobody has locked. Each remaining row is then a part by itself, so the change holds no other row while it waits.
-
-A delivery's primary key is the reference of its task, so callers name the rows by their `references`.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -23,10 +21,7 @@ Action = Callable[[list[Delivery]], list[Delivery]]
 
 
 def change(references: Collection[str], act: Action, *, only_waiting: bool = False) -> list[Delivery]:
-    """Lock the deliveries part by part, and call `act` with each part. Return the results of `act` as one list.
-
-    With `only_waiting`, leave out the deliveries whose state is not WAITING.
-    """
+    """Lock the deliveries part by part, and call `act` with each part. Return the results of `act` as one list."""
     return [delivery for part in change_parts(references, act, only_waiting=only_waiting) for delivery in part]
 
 
@@ -46,11 +41,9 @@ def change_parts(references: Collection[str], act: Action, *, only_waiting: bool
             remaining.difference_update(delivery.reference for delivery in locked)
             return act(locked)
 
-    # First take all the rows that nobody has locked. `change_part` removes the rows that it gets from `remaining`.
     if remaining:
         yield change_part(references, f"{lock} {skip}")
     if remaining:
-        # This read takes no lock. It leaves out the rows that are gone or do not meet the condition.
         for busy in _read(remaining, f"{condition} ORDER BY reference"):
             yield change_part([busy.reference], lock)
 
@@ -76,7 +69,6 @@ def update(locked: list[Delivery], **fields: Any) -> list[Delivery]:
 
 
 def _read(references: Collection[str], clauses: str) -> list[Delivery]:
-    """Select the deliveries. `clauses` is the SQL that follows the condition on their references."""
     rows = _execute(f"SELECT {_COLUMNS} FROM {_table()} {_where(references)} {clauses}", list(references))
     return [Delivery(*row) for row in rows]
 

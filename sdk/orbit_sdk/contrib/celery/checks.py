@@ -1,7 +1,4 @@
-"""System checks for the parts of a project's Celery configuration that do not work on Orbit.
-
-`apps.py` registers them. They run no query and open no connection.
-"""
+"""System checks for Celery's configuration. They run no query and open no connection."""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -77,22 +74,17 @@ def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         if is_eager or not uses_orbit(app):
             message.level = WARNING
         yield message
-    # Warn if there are several Celery apps, and the project has not said which one Orbit should use.
     if problem := unclear_choice(app, all_apps()):  # Importing the tasks may have created more apps.
         yield Warning(problem, hint=CHOICE_ADVICE, id="orbit_celery.W007")
 
 
 def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if the installed Celery is unsupported, or lacks a private name that the adapter uses."""
     for problem in library_problems():
         yield Warning(f"Workers may fail: {problem}.", hint=ADVICE, id="orbit_celery.W010")
 
 
 def _other_broker(app: Celery) -> CheckMessage:
-    """Return the warning for an app that sends to another broker.
-
-    Its hint names the setting that overrides `broker_url`, but not the value, which can contain a password.
-    """
+    """Return the warning for an app with another broker. It omits the URL, which can contain a password."""
     overrides = {
         "the setting broker_transport": app.conf.broker_transport,
         "the environment variable CELERY_BROKER_WRITE_URL": os.environ.get("CELERY_BROKER_WRITE_URL"),
@@ -108,7 +100,6 @@ def _other_broker(app: Celery) -> CheckMessage:
 
 
 def _check_storage() -> Iterator[CheckMessage]:
-    """Check that TASKS has an `OrbitBackend`, and that the routers put the adapter's tables beside the outbox."""
     try:
         orbit_backend()
     except ConfigError as error:
@@ -124,7 +115,6 @@ def _check_storage() -> Iterator[CheckMessage]:
 
 
 def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
-    """Check the names of the tasks and queues, and each task's options and classes."""
     try:
         tasks = dict(all_tasks(app))
     except ConfigError:
@@ -146,7 +136,6 @@ def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
 
 
 def _check_task_classes(tasks: Mapping[str, Task]) -> Iterator[CheckMessage]:
-    """Report the tasks that replace one of the classes of Celery's own worker."""
     for attribute, (code, hint) in _TASK_CLASSES.items():
         # Celery gives the default as an import path, and a task may have either that path or the class itself.
         defaults = (getattr(Task, attribute), symbol_by_name(getattr(Task, attribute)))
@@ -156,7 +145,6 @@ def _check_task_classes(tasks: Mapping[str, Task]) -> Iterator[CheckMessage]:
 
 
 def _check_options(task: Task) -> Iterator[CheckMessage]:
-    """Check the options in the task's attribute `orbit`."""
     try:
         options = options_of(task)
     except ConfigError as error:
@@ -173,12 +161,9 @@ def _check_options(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_unused_options(app: Celery, tasks: Mapping[str, Task]) -> Iterator[CheckMessage]:
-    """Warn about options that seem meant for Orbit, but have no effect where they are written.
-
-    Celery accepts any keyword in a decorator, and any task name in an annotation.
-    """
+    """Warn about options that seem meant for Orbit. Celery accepts any keyword, and any name in an annotation."""
     for task in tasks.values():
-        # Celery makes each keyword of the decorator an attribute of the task's class. NAMES has Orbit's options.
+        # Celery makes each keyword of the decorator an attribute of the task's class.
         for name, value in vars(type(task)).items():
             is_retry_method = name == "retry" and callable(value)
             if name in NAMES and name != "tags" and not is_retry_method:  # Projects have their own uses for `tags`.
@@ -201,8 +186,6 @@ def _is_rate(value: object) -> bool:
 
 
 def _check_app(app: Celery) -> Iterator[CheckMessage]:
-    """Check the app's transport options, result backend, settings, exchanges, bootsteps and control class."""
-    # Each call reads one of the transport options, and raises ConfigError if it is invalid.
     try:
         check_order(app)
         tenant_headers(app)

@@ -1,8 +1,4 @@
-"""Answers Celery's remote control commands, such as `revoke()` and `ping()`, from the project's database.
-
-No message goes to a worker. `revocations.py` carries out the revokes, and `inspection.py` answers the questions. Other
-commands raise `Unsupported`. A *node* is Celery's term for the name of a worker, such as celery@host.
-"""
+"""Answers Celery's remote control commands from the project's database. No message goes to a worker."""
 
 import signal
 import sys
@@ -53,10 +49,7 @@ class OrbitControl(Control):
         matcher: str | None = None,
         **more: Any,
     ) -> Replies | None:
-        """Carry out a command. With `reply`, return the answers of the selected nodes in Celery's format.
-
-        Celery's own methods, such as `revoke()` and those of `inspect()`, all call this one.
-        """
+        """Carry out a command. Celery's own methods, such as `revoke()`, all call this one."""
         arguments = {**(arguments or {}), **more}
         if connection is not None and connection.transport.driver_type != SCHEME:
             raise unsupported("commands on a connection to another broker", "Use a Celery app that has that broker")
@@ -67,7 +60,6 @@ class OrbitControl(Control):
         require_django()
         from orbit_sdk.contrib.celery.reconnection import reconnecting  # It needs Django's apps.
 
-        # Use another thread if this one runs an event loop, and try once more if the database connection is lost.
         execute = partial(_execute, self.app, command, arguments)
         answers = outside_event_loop(partial(reconnecting, execute))
         if not reply:
@@ -132,10 +124,9 @@ def _stamps_in(headers: object) -> Mapping[str, Any]:
 
 
 def _signal_number(name_or_number: str | int) -> int:
-    """Return the number of a signal that `revoke()` supports. Raises Unsupported for any other.
+    """Return the signal's number on the worker's system. Raises Unsupported.
 
-    The number is for the worker's system. POSIX fixes those of SIGTERM and SIGKILL, but not that of SIGUSR1, so a
-    caller on Windows cannot know it.
+    POSIX fixes the numbers of SIGTERM and SIGKILL, but not that of SIGUSR1, so a caller on Windows cannot know it.
     """
     numbers = {"SIGTERM": 15, "SIGKILL": 9}
     if sys.platform != "win32":

@@ -13,13 +13,11 @@ from orbit_sdk.contrib.django.outbox import entries
 
 
 def check_database(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about tables without transactions, and about a binary log that rules out READ COMMITTED."""
     alias = entries.database()
     if alias not in (databases or ()):
         return
     for model in apps.get_models():
         if model._meta.app_label in ("orbit_celery", "django_celery_results"):
-            # This warns if the table does not use InnoDB. The last argument is the consequence to report.
             yield from check_engine(alias, model._meta.db_table, "Celery's chains and chords can stay unfinished.")
     if isolation.is_forbidden(connections[alias]):
         problem = "With binlog_format=STATEMENT, Orbit cannot use READ COMMITTED. Celery's chords can stay unfinished."

@@ -1,15 +1,8 @@
-"""Reads `Delivery` rows, and moves them between the stages that `stages.py` defines.
-
-A delivery records what Celery has been told about one message. Its primary key is its task's reference. Its *stage* is
-finer than the row's `state`: for example, a WAITING row may be QUEUED or PURGED. A *step* is an event that moves it to
-another stage, and has nothing to do with the steps of a workflow.
-
-An attempt takes its delivery with `start_first`, or else with `locked` and `start`. It stores the outcome with `end`.
-The other steps serve purges, replays and the *follower* (`worker/follower.py`). That is the worker's job that compares
-deliveries with Orbit's tasks, and so notices lost attempts and cancels.
+"""Reads deliveries, and moves them between their stages.
 
 Several attempts and the follower may compete for one delivery. Each change therefore locks the row or is a guarded
-update, so that only one of them gets to tell Celery the outcome.
+update, so that only one of them reports the ending. A guarded update returns False if the row has changed since it was
+read.
 """
 
 import json
@@ -53,18 +46,13 @@ class Ending:
 
 
 def start_first(ctx: Context, reference: str) -> Delivery | None:
-    """Start a delivery that has never run, and return it. This common case needs no lock.
-
-    Return None for any other delivery. The caller then uses `locked` and `start`.
-    """
+    """Start and return a delivery that has never run, which needs no lock. Return None for any other."""
     running = _running(ctx)
-    # `stages.check` raises if the state machine forbids a step. The row is not read first, so it may be in any of the
-    # stages that are stored as WAITING. START must therefore be allowed from each of them.
+    # The row is not read first, so it may be in any of the stages that are stored as WAITING.
     for source in stages.WAITING:
         stages.check(Step.START, source, stages.stage_in(running))
     # `task_id` is the ID of Orbit's task. It is empty until an attempt or the follower has stored it.
     as_sent = {"reference": reference, "state": State.WAITING, "task_id": "", "has_ended": False}
-    # This updates the row and returns it, but only if it is still as the sender wrote it.
     return statements.claim(running, where=as_sent)
 
 
@@ -79,7 +67,6 @@ def start(ctx: Context, delivery: Delivery) -> None:
 
 
 def _running(ctx: Context) -> dict[str, object]:
-    """Return the column values of a delivery that this attempt runs."""
     return {
         "state": State.RUNNING,
         "task_id": ctx.task.task_id,
@@ -92,37 +79,27 @@ def _running(ctx: Context) -> dict[str, object]:
 
 
 def end(delivery: Delivery, ending: Ending) -> bool:
-    """Store the ending in the delivery's row. Return False if someone else has changed the row since it was read.
-
-    The object keeps its old state, so that the caller can try again if its transaction fails.
-    """
+    """Store the ending in the row. The object keeps its old state, so that a failed transaction can be repeated."""
     fields: dict[str, object] = {"state": ending.state, "outcome": as_text(ending.outcome)}
     if ending.state is State.WAITING:
         fields["starts_at"] = ending.due_at or time.time()
     else:
-        # These flags stay set after a replay, so that a chord does not count the task twice, and so that the rest of
-        # its chain is not sent twice.
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
-    # END is for a delivery that is unfinished. OVERRULE replaces an earlier ending that differs from Orbit's final
-    # state.
     step = Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE
     return _update_row(step, delivery, fields)
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
-    """Queue the delivery again for the replay `task_id`. Return False if the row has changed.
-
-    The stored retry is dropped, because a replay starts with the original message.
-    """
+    """Queue the delivery again for the replay `task_id`, which starts with the original message."""
     fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
     # `is_urgent` and a `check_at` of 0 make the follower look at the delivery in its next round.
     return _take_step(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
 
 
 def link(delivery: Delivery, task_id: str) -> bool:
-    """Store the ID of Orbit's task in a delivery that no attempt has started. Return False if the row has changed."""
+    """Store the ID of Orbit's task in a delivery that no attempt has started."""
     return _take_step(Step.LINK, delivery, {"task_id": task_id})
 
 
@@ -137,10 +114,7 @@ def leave_queue(locked: list[Delivery]) -> None:
 
 
 def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
-    """End the deliveries as REVOKED and store their task IDs, in one statement.
-
-    `task_ids` has the ID of Orbit's task for each reference.
-    """
+    """End the deliveries as REVOKED in one statement. `task_ids` has the ID of Orbit's task for each reference."""
     revoked = {"state": State.REVOKED.value, "outcome": as_text("revoked"), "has_ended": True}
     for delivery in locked:
         _check(Step.LINK, delivery, {"task_id": task_ids[delivery.reference]})
@@ -149,12 +123,12 @@ def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
 
 
 def abandon(delivery: Delivery) -> bool:
-    """Record that the delivery's attempt was lost. Return False if the row has changed."""
+    """Record that the delivery's attempt was lost."""
     return _take_step(Step.ABANDON, delivery, stages.ABANDONED_MARK)
 
 
 def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    """Write `fields` to the row and to the object. If the row has changed, write to neither and return False."""
+    """Write `fields` to the row and to the object, or to neither."""
     is_updated = _update_row(step, delivery, fields)
     if is_updated:
         vars(delivery).update(fields)
@@ -162,7 +136,6 @@ def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> 
 
 
 def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    """Write `fields` to the row. Return False if another process has changed the row since it was read."""
     _check(step, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
     # ABANDON changes only `worker`. Unless that column is compared too, the update would succeed for every follower,
@@ -173,7 +146,6 @@ def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) ->
 
 
 def _update_allowed(step: Step, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
-    """Write `fields` to those deliveries whose stage allows the step, and return them."""
     allowed = [delivery for delivery in locked if stages.allows(step, delivery)]
     for delivery in allowed:
         _check(step, delivery, fields)
@@ -181,7 +153,6 @@ def _update_allowed(step: Step, locked: list[Delivery], fields: Mapping[str, obj
 
 
 def _check(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> None:
-    """Raise RuntimeError unless the step may lead to the stage that the delivery has with `fields`."""
     stages.check(step, stage_of(delivery), stages.stage_in({**vars(delivery), **fields}))
 
 
@@ -192,7 +163,7 @@ def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
         _recreate(ctx, reference)
     row = Delivery.objects.filter(reference=reference)
     with read_committed():
-        entries.begin_writing(row.db)  # SQLite has no row locks, so this takes its write lock.
+        entries.begin_writing(row.db)
         yield row.select_for_update().get()
 
 
@@ -201,13 +172,13 @@ def _recreate(ctx: Context, reference: str) -> None:
 
     A task has no row if another project or an operator has submitted it, or if a restore has brought it back.
     """
-    client = AttemptState(ctx).publisher.client  # the worker's HTTP client
+    client = AttemptState(ctx).publisher.client
     task = client.get_task(ctx.task.task_id)
     # A stalled attempt can arrive here after another one has succeeded, and the follower has deleted the row.
     if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:
         raise _superseded()
-    # If the outbox has an entry, this project has sent the task, and wrote a delivery at the same time. That delivery
-    # is gone because the task has succeeded once. The rest of its chain was sent then, and must not be sent again.
+    # An outbox entry means that this project wrote a delivery, which is gone because the task has succeeded once. The
+    # rest of its chain was sent then, and must not be sent again.
     has_succeeded = entries.find(reference) is not None
     delivery = Delivery(
         reference=reference,
@@ -219,7 +190,7 @@ def _recreate(ctx: Context, reference: str) -> None:
         check_at=time.time(),
     )
     message = message_of(delivery, ctx.task.payload)
-    delivery.id_digest = reference_of(message.id)  # `reference_of` hashes any text.
+    delivery.id_digest = reference_of(message.id)
     delivery.tenant = message.tenant
     Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
 
@@ -229,10 +200,7 @@ def _superseded() -> Fail:
 
 
 def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
-    """Return whether this attempt's ending is stored in the row.
-
-    A commit can raise an error and still take effect. The caller uses this to find out which happened.
-    """
+    """Return whether this attempt's ending is stored. A commit can raise an error and still take effect."""
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
     return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
 
@@ -242,22 +210,14 @@ def ending_of(delivery: Delivery) -> Ending:
 
 
 def attempt_that_retried(delivery: Delivery) -> int | None:
-    """Return the number of the attempt that sent the stored retry.
-
-    Return None if there is no retry, or if a worker before 1.8.0 has sent it.
-    """
+    """Return the number of the attempt that sent the stored retry, if any. Workers before 1.8.0 do not store it."""
     number: int | None = json.loads(delivery.retry or "{}").get(_SENT_BY)
     return number
 
 
 def message_of(delivery: Delivery, payload: Any) -> Message:
-    """Return the message to run next. Raises Fail if there is no valid one.
-
-    `payload` is the payload of Orbit's task. The latest retry is preferred, then the message in `payload`, and then the
-    copy in the delivery's row.
-    """
-    # The payload may lack this message. A call with the unique key of an unfinished task shares that task, and the
-    # payload then has the earlier call's message. A payload can also have been erased, or have been too large to send.
+    """Return the message to run next, given the payload of Orbit's task. Raises Fail if there is no valid one."""
+    # The payload lacks this message if the call has joined another's task, or if it was erased or too large.
     is_in_payload = reference_in(payload) == delivery.reference and has_message(payload)
     stored: str | None  # the message as JSON, if it comes from the row
     if delivery.retry:

@@ -15,8 +15,8 @@ class Identity:
     pid: int
     time_limit: float | None = None  # Both limits apply to the tasks that have none of their own.
     soft_time_limit: float | None = None
-    # Whether to behave like Celery's worker where Orbit's differs, as when a child dies or is idle. It is True under
-    # `celery worker`, and False under `manage.py orbit`. See docs/reference/celery-worker.md.
+    # True under `celery worker`, which imitates Celery's worker where Orbit's differs, as when a child dies or is idle.
+    # See docs/reference/celery-worker.md.
     has_celery_defaults: bool = False
 
     @property
@@ -26,8 +26,6 @@ class Identity:
 
 @dataclass
 class _ThisProcess:
-    """What `worker/controller.py`, `worker/program.py` and `worker/loading.py` record when a process starts."""
-
     identity: Identity | None = None
     app: Celery | None = None  # the one that `celery --app` names
 

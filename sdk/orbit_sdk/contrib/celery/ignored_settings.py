@@ -1,7 +1,4 @@
-"""System checks for Celery's settings that have no effect on Orbit. `checks.py` runs them.
-
-Such settings concern only another broker, Celery's own worker or its events.
-"""
+"""System checks for Celery's settings that concern only another broker, Celery's own worker or its events."""
 
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
@@ -68,7 +65,6 @@ def check_ignored(app: Celery) -> Iterator[Warning]:
 def _check_settings(app: Celery) -> Iterator[Warning]:
     for name, default in {**DEFAULTS, "CELERY_DB_REUSE_MAX": None}.items():
         pattern = _first_matching_pattern(name)
-        # An exempt setting matches a pattern of `_EXEMPT` first, so it is skipped here.
         if pattern in _IGNORED and app.conf.get(name, default) != default:
             yield _ignored(f"Celery's setting {name}", *_IGNORED[pattern])
     if app.conf.worker_pool in ("gevent", "eventlet", "custom"):
@@ -83,7 +79,6 @@ def _check_settings(app: Celery) -> Iterator[Warning]:
 
 
 def _first_matching_pattern(setting: str) -> str:
-    """Return the pattern of `_EXEMPT`, or else of `_IGNORED`, that covers the setting, or "" if none does."""
     for pattern in (*_EXEMPT, *_IGNORED):
         if fnmatchcase(setting, pattern):
             return pattern

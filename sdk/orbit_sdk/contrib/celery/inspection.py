@@ -1,12 +1,6 @@
-"""Answers the commands of `control.inspect()` from the `Worker` and `Delivery` tables. `control.py` calls it.
+"""Answers the commands of `control.inspect()` from the `Worker` and `Delivery` tables. No worker is asked.
 
-`QUESTIONS`, at the end, has the function for each command. A *node* is Celery's term for the name of a worker, such as
-celery@host. Workers with the same name answer as one node. Celery's lists of tasks are *active* for the running ones,
-*reserved* for those that are due, and *scheduled* for those that are due later.
-
-No worker is asked. Each worker keeps a description of itself in a `Worker` row, named `<node>:<pid>`, and `nodes` reads
-those. The lists of tasks come from the deliveries. For a waiting delivery, `starts_at` is when it is due. For a running
-one, it is when the run began.
+Celery calls a running task *active*, a due one *reserved*, and one that is due later *scheduled*.
 """
 
 import json
@@ -52,23 +46,20 @@ class Node:
     concurrency: int = 0
     processes: list[int] = field(default_factory=list)
     uptime: int = 0
-    # A task's *hooks*, such as `on_success` and the receivers of signals, run after its delivery has ended. The task
-    # is still listed as active then. For each such task, this maps the delivery's reference to the task's start time
-    # and process ID.
+    # Hooks run after the delivery has ended, while the task is still listed as active. This has the start time and
+    # process ID of each such task, by reference.
     in_hooks: dict[str, tuple[float, int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Call:
-    """A delivery, together with the message that it runs."""
-
     delivery: Delivery
     message: Message
     is_sensitive: bool
 
 
 def nodes() -> list[Node]:
-    """Return the nodes of the workers that have recently recorded a heartbeat, ordered by the workers' names."""
+    """Return the nodes of the workers that have a recent heartbeat."""
     node_by_name: dict[str, Node] = {}
     for worker in Worker.objects.filter(seen_at__gt=time.time() - SILENCE_SECONDS_MAX).order_by("name"):
         # On SQLite the heartbeats go to a file, so a recent row does not prove that the worker is alive.
@@ -110,7 +101,6 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
 
 
 def _running(node: Node) -> QuerySet[Delivery]:
-    """Return the deliveries that the node is running, including those whose slow hooks have not returned."""
     running = Q(state=State.RUNNING, worker__in=node.workers) | Q(reference__in=list(node.in_hooks))
     return visible(Delivery.objects.filter(running)).order_by("starts_at")
 
@@ -118,8 +108,8 @@ def _running(node: Node) -> QuerySet[Delivery]:
 def _waiting(node: Node) -> QuerySet[Delivery]:
     """Return the waiting deliveries that the node lists.
 
-    They belong to no worker yet, but each must appear in only one node's answer. So of the nodes that serve a queue,
-    the first by name lists its tasks.
+    They belong to no worker yet, but must appear only once. So of the nodes that serve a queue, the first by name lists
+    its tasks.
     """
     earlier_nodes = [other for other in nodes() if other.name < node.name]
     queues = node.queues.difference(*(other.queues for other in earlier_nodes))
@@ -150,7 +140,7 @@ def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]]:
-    """Describe the node's tasks that have the given Celery IDs. A delivery stores only a digest of that ID."""
+    """Describe the node's tasks that have the given Celery IDs."""
     ids = arguments.get("ids") or ()
     if isinstance(ids, str):
         ids = [ids]
@@ -162,17 +152,13 @@ def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]
 
 
 def _listed_as(delivery: Delivery, node: Node) -> str:
-    """Return Celery's word for the list that the delivery appears in."""
     if delivery.state == State.RUNNING or delivery.reference in node.in_hooks:
         return "active"
     return "scheduled" if delivery.starts_at > time.time() else "reserved"
 
 
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Describe a call in the format of Celery's `Request.info()`, without the arguments of a sensitive task.
-
-    If the command has the argument `safe`, the task's arguments are given as descriptions instead of values.
-    """
+    """Describe a call in the format of Celery's `Request.info()`, without the arguments of a sensitive task."""
     delivery, message = call.delivery, call.message
     is_running = _listed_as(delivery, node) == "active"
     started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))
@@ -203,7 +189,6 @@ def _active_queues(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]
 
 
 def _registered(node: Node, arguments: dict[str, Any]) -> list[str]:
-    """List the node's task names, each with the attributes that the caller asks for."""
     names = set(node.tasks)
     if arguments.get("builtins"):
         names.update(name for name in all_tasks(celery_app()) if name.startswith("celery."))
@@ -241,7 +226,7 @@ def _masked(value: object) -> object:
     """Return a setting's value with the address of each URL masked. Mask a value of any unknown type as a whole."""
     if isinstance(value, str):
         scheme, separator, address = value.partition("://")
-        if not address:  # There is no address to mask, so this returns the whole string unchanged.
+        if not address:
             return f"{scheme}{separator}"
         return f"{scheme}{separator}{_MASK}"
     if isinstance(value, list | tuple | set):

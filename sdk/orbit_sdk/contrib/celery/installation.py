@@ -1,7 +1,4 @@
-"""Makes the broker `orbit://` known to Celery. The Django app and the plugin in `command.py` call it.
-
-This needs no Django, and an app with another broker behaves as before.
-"""
+"""Makes the broker `orbit://` known to Celery. This needs no Django, and does not affect other brokers."""
 
 from functools import cache
 from typing import Any, NoReturn
@@ -28,15 +25,15 @@ BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django
 
 @cache
 def install() -> None:
-    """Register the transport, and hook into Celery's control class, worker class and beat. It acts only once."""
-    require(internals.INSTALLATION_NAMES)  # Raise ConfigError if Celery lacks a private name that is used below.
+    """Register the transport, and hook into Celery's control class, worker class and beat."""
+    require(internals.INSTALLATION_NAMES)
     TRANSPORT_ALIASES[SCHEME] = "orbit_sdk.contrib.celery.transport:Transport"
     BACKEND_ALIASES[SCHEME] = f"{__name__}:refuse_result_backend"
-    internals.let_pools_grow(SCHEME)  # A sender must never wait for a free connection in kombu's pools.
+    internals.let_pools_grow(SCHEME)
     internals.replace_default_control(CONTROL)
-    internals.remember_declared("orbit")  # Keep each task's own `orbit` options, which annotations would overwrite.
+    internals.remember_declared("orbit")
     internals.choose_worker_class(_worker_for)
-    published.watch()  # Keep each message's unserialized body while it is sent, to look for secret arguments.
+    published.watch()
     workflow_ids.install()
     signals.worker_init.connect(_refuse_other_worker)
     signals.beat_init.connect(_prepare_beat)
@@ -53,7 +50,6 @@ def refuse_result_backend(**options: object) -> NoReturn:
 
 
 def _prepare_beat(sender: Any, **kwargs: object) -> None:
-    """Make a starting beat wait out database outages, if its tasks go to Orbit."""
     if uses_orbit(sender.app) and not sender.app.conf.task_always_eager:
         from orbit_sdk.contrib.celery.project import require_django
 
@@ -91,5 +87,4 @@ def _refuse_other_worker(sender: object = None, **kwargs: object) -> None:
             "Install orbit-sdk with pip, and run `celery worker` or app.Worker(). "
             "In a test, use orbit_in_memory() or the broker memory://"
         )
-        # Celery only logs a receiver's exception, so this makes the worker's constructor raise it instead.
         internals.fail_creation(sender, unsupported(f"the worker class {type(sender).__name__}", advice))

@@ -1,12 +1,8 @@
 """Everything that relies on names or behavior that Celery, kombu and billiard do not document.
 
-An upgrade of those libraries can remove such a name. The tables at the top therefore list the names, and are checked at
-startup. Each entry `Names(target, attributes)` says what a module or class must have. Some attributes exist only on
-instances, so an optional third argument is a function that gets the class and returns an instance to look at. `require`
-raises ConfigError for a missing name, and `expect` warns.
-
-The rest of the file wraps the private names in small functions for the other modules of the adapter. Its sections are
-independent of each other, except that "Running a task" uses "Wrappers".
+An upgrade of those libraries can remove a private name, so the tables at the top list the names, and are checked at
+startup. For attributes that exist only on instances, a third argument of `Names` returns an instance to look at.
+- 145 248
 """
 
 import os
@@ -56,7 +52,7 @@ _WORKER_NAMES = (
     Names("celery.app.trace", ("build_tracer", "setup_worker_optimizations", "task_has_custom")),
     Names("celery.worker.request:Request", ("request_dict",)),
 )
-# Orbit's subclass of Celery's worker (`Controller`) overrides or calls these.
+# `Controller` overrides or calls these.
 _WORKER_HOOKS = ("Blueprint", "install_platform_tweaks", "on_before_init", "on_close", "on_consumer_ready", "on_start")
 _WORKER_CLASS = Names("celery.apps.worker:Worker", _WORKER_HOOKS)
 _OTHER_NAMES = (
@@ -98,10 +94,7 @@ def library_problems() -> list[str]:
 
 
 def _project_names() -> Iterator[Names]:
-    """Yield the names to check in every process.
-
-    Instance attributes are looked up on one of the project's apps, because creating an app has side effects.
-    """
+    """Yield the names to check in every process. An existing app is used, because creating one has side effects."""
     yield from _OTHER_NAMES
     if apps := all_apps():
         yield Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])
@@ -156,10 +149,7 @@ def let_pools_grow(transport: str) -> None:
 
 
 def fail_creation(worker: Any, error: Exception) -> None:
-    """Make the worker's constructor raise `error` at its next step, the creation of the blueprint.
-
-    This is for a receiver of `worker_init`, whose own exception Celery would only log.
-    """
+    """Make the worker's constructor raise `error`. Celery only logs an exception from a receiver of `worker_init`."""
 
     def fail(**options: object) -> None:
         raise error
@@ -179,7 +169,7 @@ def replace_default_control(path: str) -> None:
 def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
     """Make `app.Worker` the class that `path_for` names for the app, or Celery's own if it returns None.
 
-    `celery worker` starts `app.Worker`. Unlike the app's other classes, that one has no setting.
+    Unlike the app's other classes, that one has no setting.
     """
 
     def worker_class(app: Celery) -> Any:
@@ -215,7 +205,6 @@ def leave_connections_to_orbit() -> None:
 
 
 def prepare_tracing(app: Celery, hostname: str) -> None:
-    """Apply the optimizations that Celery's worker sets up before it runs tasks."""
     trace.setup_worker_optimizations(app, hostname)
 
 
@@ -280,8 +269,6 @@ class ChannelHooks(ABC):
 
 
 # -- Annotations
-# An *annotation* is an item of Celery's setting `task_annotations`. It overrides attributes of one task, or with the
-# name "*" of all tasks.
 
 
 def remember_declared(attribute: str) -> None:
@@ -296,9 +283,9 @@ def remember_declared(attribute: str) -> None:
 
 
 def values_of(task: Task, attribute: str) -> list[object]:
-    """Return the values that a task is given for `attribute`. A later value takes precedence over an earlier one.
+    """Return the values of `attribute` from the annotation "*", the task's definition and its own annotation.
 
-    They come from the annotation "*", from the task's definition, and from its own annotation.
+    A later value takes precedence.
     """
     for_all = annotations._first_match_any(task.app.annotations) or {}
     declared = getattr(task, f"_declared_{attribute}", getattr(task, attribute, None))
@@ -326,8 +313,7 @@ def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str
 def build_tracers(app: Celery, hostname: str) -> None:
     """Build the tracers of all tasks, which a process must do before it runs tasks in several threads.
 
-    Building a tracer changes its task object for a moment, which another thread could see. A child process runs one
-    task at a time, so it need not call this, and builds each tracer on first use.
+    Building a tracer changes its task object for a moment, which another thread could see.
     """
     _wrap_celery()
     for task in app.tasks.values():
@@ -343,8 +329,7 @@ def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
     """
     _wrap_celery()
     has_own_call = trace.task_has_custom(task, "__call__")
-    # Hide the task's overrides of these methods from the tracer. It then calls `run` below instead of a custom
-    # `__call__`, and skips `before_start`.
+    # The tracer then calls `run` below instead of a custom `__call__`, and skips a hidden `before_start`.
     hidden = ("__call__",) if is_start else ("__call__", "before_start")
 
     def run(*args: object, **kwargs: object) -> object:
@@ -362,7 +347,6 @@ def context_of(request: Request) -> Context:
 
 
 def ignores_result(request: Request) -> bool:
-    """Return the option `ignore_result` of the call, or else that of its task."""
     of_call = request.request_dict.get("ignore_result")
     return bool(request.task.ignore_result if of_call is None else of_call)
 
@@ -381,10 +365,9 @@ def received_format() -> str:
 
 
 def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractContextManager[None]:
-    """Return a context in which the backend's methods are replaced by the interceptors with their names.
+    """Return a context in which this thread's calls of the backend's methods go to the interceptors with their names.
 
     For example, inside `intercepting(backend, forget=spy)`, `backend.forget(id)` calls `spy(original_forget, id)`.
-    Other threads are not affected.
     """
     wrapped = vars(backend).setdefault("_orbit_wrapped", set())
     if interceptors.keys() - wrapped:
@@ -406,7 +389,6 @@ def intercepting_storage(backend: Backend, store: Interceptor, **others: Interce
 
 
 def _wrap_method(backend: Backend, name: str) -> None:
-    """Replace a method of the backend with one that calls the current context's interceptor, if there is one."""
     instance_method = vars(backend).get(name)  # None unless other code has already replaced the class's method
 
     def call(*args: object, **kwargs: object) -> object:
@@ -421,8 +403,7 @@ def _wrap_method(backend: Backend, name: str) -> None:
 def holding_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Callable[[], object]]]:
     """Defer the errbacks that Celery would call directly in the block, and yield the list that collects them.
 
-    An errback is a signature that runs after a failure. The backend's `_call_task_errbacks` calls some errbacks
-    directly, and sends the others as tasks. `send` is the interceptor of that method.
+    The backend's `_call_task_errbacks` sends the other errbacks as tasks. `send` is the interceptor of that method.
     """
     _wrap_celery()
     deferred: list[Callable[[], object]] = []

@@ -15,10 +15,7 @@ from orbit_sdk.contrib.django.outbox import entries
 
 @contextmanager
 def read_committed() -> Iterator[None]:
-    """Open an atomic block on the outbox's database, at READ COMMITTED.
-
-    Inside a caller's transaction, the block has that transaction's level.
-    """
+    """Open an atomic block on the outbox's database. Inside a caller's transaction, it has that transaction's level."""
     connection = connections[entries.database()]
     must_set = connection.get_autocommit() and _may_be_stricter(connection) and not is_forbidden(connection)
     with transaction.atomic(using=connection.alias):
@@ -40,7 +37,6 @@ def is_forbidden(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _may_be_stricter(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the connection's isolation level may differ from READ COMMITTED."""
     if connection.vendor == "mysql":
         return bool(connection.settings_dict["OPTIONS"].get("isolation_level", "read committed") != "read committed")
     return connection.vendor == "postgresql"  # There, Django keeps the default of the role or the database.

@@ -1,8 +1,4 @@
-"""Recognizes the tasks whose `delay()` takes a lock outside the database, which a rollback does not release.
-
-They are those of the packages celery-singleton and celery-once. A system check warns about them, and an atomic
-task must not send them before its commit.
-"""
+"""Recognizes the tasks whose `delay()` takes a lock outside the database, which a rollback does not release."""
 
 from celery import Task
 from celery.canvas import Signature
@@ -21,6 +17,5 @@ def takes_lock(work: Task | Signature | None) -> bool:
 
 
 def is_based_on(package: str, task: Task | None) -> bool:
-    """Return whether the task's class, or one of its bases, comes from `package`."""
     bases = task.__class__.__mro__  # A shared task is a proxy, which `type()` would not see through.
     return any(base.__module__.startswith(f"{package}.") for base in bases)

@@ -15,7 +15,7 @@ _package_log = logging.getLogger("orbit_sdk")
 
 
 class _Fallback(WatchedFileHandler):
-    """Orbit's own handler for the file. It is used only while no handler of Celery's or the project's writes to it."""
+    """Orbit's own handler for the file, which is used only while no other handler writes to it."""
 
 
 class LogFile:
@@ -27,10 +27,7 @@ class LogFile:
             self.path = os.path.realpath(node_format(name, default_nodename(hostname)))
 
     def connect(self) -> None:
-        """Make Orbit's warnings reach the file, by adding a handler unless one already writes to it.
-
-        Call this again whenever the project may have configured logging.
-        """
+        """Make Orbit's warnings reach the file. Call this again whenever the project may have configured logging."""
         enable_loggers()
         for handler in list(_package_log.handlers):
             if isinstance(handler, _Fallback):
@@ -67,8 +64,7 @@ class LogFile:
 def enable_loggers() -> None:
     """Enable Orbit's loggers again.
 
-    `celery` imports Orbit before the project, so Orbit's loggers already exist when the project configures logging.
-    Its `disable_existing_loggers` would then silence the whole worker.
+    `celery` imports Orbit before the project, whose `disable_existing_loggers` would then silence the whole worker.
     """
     for logger in all_loggers():
         if logger.name.partition(".")[0] == _package_log.name:

@@ -4,10 +4,8 @@
     {"celery": {"reference", "hidden", "headers", "properties", "body", "content_type", "content_encoding"}}
     {"celery": {"reference", "id", "argsrepr", "kwargsrepr"}}
 
-Each message has a `Delivery`, a row in the project's database whose primary key is `reference`.
-
 The first shape is for a JSON body. The second holds any other body, in base64. The third is for a message that exceeds
-Orbit's limits on size or JSON. The `Delivery` then stores the whole message, in the first or second shape.
+Orbit's limits on size or JSON. The delivery then stores the whole message, in the first or second shape.
 
 `hidden` says whether people may see only the descriptions `argsrepr` and `kwargsrepr`. Release 1.6.0 wrote no `hidden`,
 and no descriptions in the third shape. `embed` is the third item of Celery's body, after the arguments. It has the
@@ -42,7 +40,7 @@ _OPTIONAL_HEADERS = ("shadow", "eta", "expires", "group", "group_index", "parent
 
 
 class Secrecy(enum.StrEnum):
-    """How a message's arguments are protected. `secrecy.py` decides that when the message is sent."""
+    """How a message's arguments are protected."""
 
     HIDDEN = "hidden"  # The caller has hidden arguments with `argsrepr` or `kwargsrepr`.
     SENSITIVE = "sensitive"  # It has the arguments of a task with Orbit's option `sensitive`.
@@ -111,7 +109,7 @@ class Message:
     def as_summary(self, reference: str) -> dict[str, Any]:
         """Return the payload in the third shape, for a message that exceeds Orbit's limits."""
         celery_part = {"reference": reference, "id": self.id}
-        for name in celery_calls.REPRS:  # argsrepr and kwargsrepr
+        for name in celery_calls.REPRS:
             text = printable(str(self.headers.get(name, "…")))
             celery_part[name] = text if len(text) <= _REPR_CHARACTERS_MAX else text[:_REPR_CHARACTERS_MAX] + "…"
         return {"celery": celery_part}
@@ -149,7 +147,7 @@ class Message:
 
 
 def reference_in(payload: object) -> str | None:
-    """Return the reference of the payload's `Delivery`, or None if this is not the payload of a Celery task."""
+    """Return the reference of the payload's delivery, or None if this is not the payload of a Celery task."""
     match payload:
         # A reference is 32 hex digits.
         case {"celery": {"reference": str(reference)}} if len(reference) == 32 and reference.isalnum():

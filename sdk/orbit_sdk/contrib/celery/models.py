@@ -1,9 +1,6 @@
 """Models of the state that Celery normally keeps in its broker or in a worker's memory.
 
 The tables are in the outbox's database. Times are seconds since the epoch, so that USE_TZ does not affect them.
-
-The *follower* is the worker's job that compares each delivery with Orbit's task, and corrects what Celery was told. A
-*canvas* is a chain, group or chord. A *stamp* is a Celery header by which tasks can be revoked together.
 """
 
 from __future__ import annotations
@@ -46,10 +43,9 @@ UNFINISHED = (State.WAITING, State.RUNNING)
 
 
 class Delivery(models.Model):
-    """One Celery message, with its retries and replays. It connects Orbit's task with Celery's result.
+    """One Celery message, with its retries and replays.
 
-    The row is written together with the message's outbox entry, and has the same reference. `deliveries.py` changes its
-    state. It is deleted when its task has succeeded or is pruned.
+    The row is written together with the message's outbox entry, and is deleted when its task has succeeded or is pruned.
     """
 
     reference: Text = models.CharField(max_length=32, primary_key=True, help_text="of the outbox entry")
@@ -73,7 +69,7 @@ class Delivery(models.Model):
     # A `Revocation` applies to this delivery unless it had already expired at this time. The database's default is for
     # rows that were stored without the column.
     origin_at: Seconds = models.FloatField(default=time.time, db_default=0.0, help_text="when its canvas was sent")
-    # The project's tenant. It is empty for a task without one, and NULL if the sender did not know about tenants.
+    # It is empty for a task without a tenant, and NULL if the sender did not know about tenants.
     tenant: OptionalText = models.CharField(max_length=64, null=True, help_text="by the option CURRENT_TENANT")
 
     # The follower takes the rows whose `check_at` has passed, and the urgent ones first.

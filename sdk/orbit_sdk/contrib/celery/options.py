@@ -35,7 +35,6 @@ def options_of(task: Task) -> TaskOptions:
     """
     try:
         options = TaskOptions(**_merged(task))
-        # This raises ConfigError if the options contradict each other or do not suit the function.
         options.check_for(task.run, takes_context=False)
         if options.retry is not None and options.retry.mode == RetryMode.ON_REQUEST:
             raise ConfigError("retry cannot be RetryPolicy.on_request(): self.retry() does that without an option")
@@ -45,10 +44,7 @@ def options_of(task: Task) -> TaskOptions:
 
 
 def submission_options(task: Task) -> TaskOptions:
-    """Return the options to submit the task with.
-
-    They are those of `options_of`, plus a safe retry policy if Celery would run the task again after a crash.
-    """
+    """Return the task's options, with a safe retry policy if Celery would run the task again after a crash."""
     options = options_of(task)
     may_repeat = task.acks_late or getattr(task, "retry_on_worker_lost", False) or task.name in _SAFE_TO_REPEAT
     if may_repeat and options.retry is None and options.reconcile is None:
@@ -59,10 +55,9 @@ def submission_options(task: Task) -> TaskOptions:
 def is_sensitive(task: Task) -> bool:
     """Return the task's option `sensitive`, without validating its other options.
 
-    The first message of a chain also carries the later tasks, so its sender asks this about each of them. A mistake in
-    a later task's options must not keep the first task from being sent.
+    The sender of a chain asks this about the later tasks too. A mistake in their options must not keep the first task
+    from being sent.
     """
-    # `values_of` lists the annotation "*", the task's definition and its own annotation. Later ones take precedence.
     for orbit_options in reversed(internals.values_of(task, "orbit")):
         if isinstance(orbit_options, Mapping) and "sensitive" in orbit_options:
             return bool(orbit_options["sensitive"])
@@ -70,7 +65,6 @@ def is_sensitive(task: Task) -> bool:
 
 
 def _merged(task: Task) -> dict[str, Any]:
-    """Combine the `orbit` dictionaries of the task's definition and annotations. Raises ConfigError."""
     merged: dict[str, Any] = {}
     for orbit_options in internals.values_of(task, "orbit"):
         if not isinstance(orbit_options, Mapping):

@@ -1,7 +1,4 @@
-"""Passes the time when a canvas (a chain, group or chord) was sent on to its later steps.
-
-That time is stored as `Delivery.origin_at`, and decides which revocations apply to the steps.
-"""
+"""Passes a canvas's `Delivery.origin_at` on to its later steps. It decides which revocations apply to them."""
 
 import time
 from collections.abc import Iterator

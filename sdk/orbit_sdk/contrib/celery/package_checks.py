@@ -1,7 +1,6 @@
-"""System checks for other packages that do not work on Orbit as they are configured. `checks.py` runs them.
+"""System checks for other packages that do not work on Orbit as they are configured.
 
-There are two kinds. Some packages connect to the broker's URL themselves, and expect Redis or RabbitMQ there. Others
-(`PACKAGES`) take a lock during `delay()`. On Orbit, a rollback undoes the `delay()`, and would leave that lock behind.
+Some expect Redis or RabbitMQ at the broker's URL. Others take a lock during `delay()`, which a rollback leaves behind.
 """
 
 from collections.abc import Iterator, Mapping
@@ -42,8 +41,7 @@ def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tup
         name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)
     }
     for name, value in {**app.conf.changes, **project_settings}.items():
-        # A setting such as CELERY_BROKER_URL should have the URL. `_has_url` skips dictionary keys that name the
-        # broker, so the setting is passed as a dictionary, with its name as the key.
+        # The name is passed as a key, so that `_has_url` skips a setting such as CELERY_BROKER_URL.
         if _has_url({name: value}):
             yield f"The setting {name}", "Give it the URL of its own server, instead of the broker's."
     singletons = [task.singleton_config for task in tasks.values() if is_based_on(SINGLETON, task)]

@@ -36,7 +36,7 @@ def orbit_level(app: Celery, priority: int | str) -> int:
     order = priority_order(app)
     if level and order is None:
         raise ConfigError(_UNCLEAR)
-    # Under the policy AGED, a task gains priority as it waits, whereas under STRICT the higher level always goes first.
+    # Under the policy AGED, a task gains priority as it waits.
     if level and orbit_backend().known_policy() is Policy.AGED:
         _warn_about_aging()
     if order == "redis":

@@ -46,12 +46,7 @@ def orbit_backend() -> SendsToOrbit:
 
 
 def celery_app() -> Celery:
-    """Return the Celery app whose settings and tasks Orbit uses. Raises ConfigError.
-
-    In order of preference, that is the app of `celery worker`, the one that CELERY_APP names, one whose broker is
-    Orbit, and Celery's current app.
-    """
-    # `celery worker` sets `this_process.app` when it starts.
+    """Return the Celery app whose settings and tasks Orbit uses. Raises ConfigError."""
     if this_process.app is not None:
         return this_process.app
     name = _app_name()
@@ -67,7 +62,6 @@ def celery_app() -> Celery:
 
 def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
     """Describe the problem if several apps have a broker, and the project has not said which one counts."""
-    # The fallback is the empty app that Celery creates by itself if the project has none yet.
     others = [app for app in candidates if app is not chosen and not internals.is_fallback(app)]
     if not others or not orbit_backends():
         return None
@@ -84,10 +78,7 @@ def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
 
 
 def warn_about_choice(chosen: Celery) -> None:
-    """Log the problem that `unclear_choice` finds, once for each process.
-
-    A system check reports the problem too. But a web server runs no checks, and may import an app that no check sees.
-    """
+    """Log an unclear choice once. A web server runs no system checks, and may import an app that no check sees."""
     in_use = [app for app in internals.all_apps() if app.configured]
     problem = unclear_choice(chosen, in_use)
     if problem and "orbit_celery.W007" not in settings.SILENCED_SYSTEM_CHECKS:
@@ -100,7 +91,6 @@ def _warn_once(problem: str) -> None:
 
 
 def _app_name() -> object:
-    """Return the option CELERY_APP, or None."""
     return orbit_backend().options.get("CELERY_APP") if orbit_backends() else None
 
 
@@ -137,8 +127,7 @@ def find_task(app: Celery, name: str) -> Task | None:
     """
     if name in app.tasks or not apps.models_ready:
         return app.tasks.get(name)
-    # `all_tasks` caches its result. It is bypassed while Django starts, because a later app's `ready()` may add
-    # modules.
+    # The cache is bypassed while Django starts, because a later app's `ready()` may add modules.
     tasks = all_tasks(app) if apps.ready else _import_tasks(app)
     return tasks.get(name) or _task_of_other_app(name)
 
@@ -154,8 +143,7 @@ def _task_of_other_app(name: str) -> Task | None:
 def configured_queues(app: Celery) -> list[Queue]:
     """Return the queues that the setting `task_queues` defines, or the default queue.
 
-    This avoids `app.amqp.queues`. Reading that in a system check would make Celery ignore later changes of the
-    settings.
+    Reading `app.amqp.queues` in a system check would make Celery ignore later changes of the settings.
     """
     return list(app.amqp.Queues(app.conf.task_queues).values())
 

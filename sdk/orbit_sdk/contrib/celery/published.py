@@ -1,8 +1,4 @@
-"""Remembers the body of the message that Celery is publishing, as it was before serialization.
-
-`secrecy.py` searches the body for calls of sensitive tasks, and for arguments to hide. A transport gets only the
-serialized body, which `secrecy.py` has to decode if this module does not have the original objects.
-"""
+"""Remembers the unserialized body of the message that Celery is publishing, which a transport does not get."""
 
 from contextvars import ContextVar
 from typing import Any
@@ -13,7 +9,6 @@ _published: ContextVar[tuple[str, Any] | None] = ContextVar("orbit_celery_publis
 
 
 def watch() -> None:
-    """Connect the receivers that remember each body while it is published."""
     signals.before_task_publish.connect(_remember)
     signals.after_task_publish.connect(_forget)
 

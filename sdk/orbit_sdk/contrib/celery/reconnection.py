@@ -19,8 +19,8 @@ _UNDEFINED = ("42P01", "42703", 1146, 1054)  # the codes for a missing table or 
 _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")
 
 
-# In each task, a worker tests the database connection once, before the first query. Without the decorator, a `delay()`
-# at the start of a task would use up that test, and the task's own first query would go untested.
+# A worker tests the connection once in each task, before the first query. A `delay()` must not use up that test, or the
+# task's own first query would go untested.
 @sparing_first_check()
 def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
     """Call `function`. If the connection turns out to be lost outside a transaction, try once more on a new one.
@@ -38,7 +38,7 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
         if not may_reconnect:
             raise
         is_still_connected = connection.connection is initial_connection and connection.is_usable()
-        if is_still_connected:  # The error has another cause.
+        if is_still_connected:
             raise
         with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
             connection.close()
@@ -52,6 +52,5 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
 
 
 def needs_migration(error: Exception) -> bool:
-    """Return whether a database error says that a table or a column is missing."""
     codes = (getattr(error.__cause__, "sqlstate", None), getattr(error.__cause__, "pgcode", None), *error.args[:1])
     return any(code in _UNDEFINED for code in codes) or any(words in str(error) for words in _UNDEFINED_IN_SQLITE)

@@ -1,13 +1,8 @@
 """Revokes and purges Celery tasks. Both cancel Orbit's task through the outbox, in the caller's transaction.
 
 A cancel alone is not enough for a revoke. The ID may belong to a later step of a chain, which has not been sent yet. So
-a revoke also stores a `Revocation`, and every attempt looks for one before it starts (`revoked_at`).
-
-Tasks can be revoked by their Celery ID, or together by a *stamp*, which is a header that they share. A `Revocation` is
-stored under the *digest* of the ID or stamp, which is the hash that `reference_of` computes. While one of the
-project's tenants is active, only its tasks are affected.
-
-Celery's results for the canceled tasks are stored later, by a job of the worker: the *follower* (`worker/follower.py`).
+a revoke also stores a `Revocation`, and every attempt looks for one before it starts. The follower reports the canceled
+tasks later. While a tenant is active, only its tasks are affected.
 """
 
 import logging
@@ -36,31 +31,27 @@ from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.commands import CANCELS_MAX
 
 _log = logging.getLogger("orbit_sdk.celery")
-# A revocation still applies to a call that is sent up to this long after the revoke. For the steps of a chain, group or
-# chord, what counts is when the whole was sent (`Delivery.origin_at`), however late the steps themselves are sent.
+# A revocation applies to a call that is sent up to this long after the revoke. For a step of a canvas, what counts is
+# when the canvas was sent (`Delivery.origin_at`).
 KEEP_SECONDS = 3 * 3600
-# The follower can read the messages of canceled tasks from the outbox in one batch. That read is slow, because the
-# outbox has no index of task IDs. So for fewer cancels than this, the follower asks Orbit about each task instead.
+# For fewer cancels than this, the follower asks Orbit about each task. Reading their messages from the outbox in one
+# batch is slow, because the outbox has no index of task IDs.
 BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the follower leaves a batch of unsent tasks to the relay
 
 
 def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
-    """Record the IDs as revoked, and cancel their unfinished tasks.
-
-    A task that is already running gets `signal`. With 0, it is left to finish.
-    """
+    """Record the IDs as revoked, and cancel their unfinished tasks. Running ones get `signal`, or finish if it is 0."""
     alias = entries.database()
     # Concurrent revokes lock their rows in the same order, that of the digests, so that they cannot deadlock.
     ordered = sorted(set(celery_ids), key=reference_of)
     with read_committed():
-        entries.begin_writing(alias)  # SQLite has no row locks, so this takes its write lock.
+        entries.begin_writing(alias)
         for start in range(0, len(ordered), CANCELS_MAX):
             _revoke_part(app, ordered[start : start + CANCELS_MAX], signal, alias)
 
 
 def _revoke_part(app: Celery, celery_ids: list[str], signal: int, alias: str) -> None:
-    """Revoke up to CANCELS_MAX IDs, in the open transaction of the database `alias`."""
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
     _record(by_digest, signal)
     with_these_ids = tenants.visible(Delivery.objects.filter(id_digest__in=by_digest)).only(
@@ -100,10 +91,7 @@ def _record(digests: Collection[str], signal: int) -> None:
 
 
 def _mark_unsent(app: Celery, celery_ids: Collection[str]) -> None:
-    """Store the result REVOKED for the IDs that have no delivery, such as the later steps of a chain.
-
-    No worker would store it before the step is sent.
-    """
+    """Store the result REVOKED for the IDs that have no delivery. No worker would store it before they are sent."""
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
     sent_digests = Delivery.objects.filter(id_digest__in=by_digest).values_list("id_digest", flat=True)
     for digest in by_digest.keys() - set(sent_digests):
@@ -119,10 +107,7 @@ def _mark_if_pending(app: Celery, celery_id: str) -> None:
 
 
 def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[str]:
-    """Record the stamps as revoked.
-
-    With a `signal`, also revoke the running tasks that have one of the stamps, and return their IDs.
-    """
+    """Record the stamps as revoked. With a `signal`, also revoke their running tasks, and return the IDs of those."""
     alias, digests = entries.database(), _digests_of(stamps)
     with read_committed():
         entries.begin_writing(alias)
@@ -137,7 +122,7 @@ def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[s
 
 
 def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
-    """Return a digest for each value of each stamp. A `Revocation` stores it in place of the digest of an ID."""
+    """Return a digest for each value of each stamp."""
     digests = set()
     for header, value_or_values in stamps.items():
         values = value_or_values if isinstance(value_or_values, list | tuple | set) else [value_or_values]
@@ -159,7 +144,6 @@ def purge(queue: str) -> int:
         waiting = waiting.filter(starts_at__lte=due_by)
 
     def purge_locked(locked: list[Delivery]) -> list[Delivery]:
-        """Purge and return those that still qualify. `bulk.change` calls this with rows that it has locked."""
         joined_references = _joined_started_tasks(locked)
         due = [delivery for delivery in locked if delivery.starts_at <= due_by]
         purged = deliveries.purge([delivery for delivery in due if delivery.reference not in joined_references])
@@ -174,10 +158,9 @@ def purge(queue: str) -> int:
 def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
     """Return the references of the calls that have joined a unique task that has already started.
 
-    A call with a unique key creates no task if an equal one is unfinished, and shares that task instead. The call's
-    delivery stays WAITING while the shared task runs. A purge must skip it, or it would cancel the running task.
+    Their deliveries stay WAITING while the shared task runs. A purge must skip them, or it would cancel that task.
     """
-    # Only a call with a unique key can join a task, and such a call always keeps its message in its delivery.
+    # A call that can join a task always keeps its message in its delivery.
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
     # If a delivery does not know its task's ID yet, its outbox entry may.
     entry_by_reference = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
@@ -195,9 +178,8 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         found = cancels.find_entries([delivery.reference for delivery in batch])
         part = [_target_of(delivery, found.get(delivery.reference)) for delivery in batch]
         entry_by_target = {target: found[target] for target in part if target in found}
-        # The follower usually learns of a cancel from Orbit's endings. An unsent entry may never become a task, and
-        # would then cause no ending. So `check_at` schedules a check of its delivery. For a few entries,
-        # that is at once (0). For many, it is later, so that the relay can deal with them first.
+        # An unsent entry may never become a task, and then causes no ending that the follower would notice. So its
+        # delivery is checked at once, or for many entries later, so that the relay can deal with them first.
         unsent = [reference for reference, entry in entry_by_target.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
@@ -219,13 +201,9 @@ def is_relay_behind() -> bool:
 
 
 def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
-    """Return when the delivery was last purged, or revoked by its ID or a stamp. Return None if it never was.
-
-    An attempt asks this before it runs the task. `stamps` are those of the delivery's message.
-    """
+    """Return when the delivery was last purged, or revoked by its ID or by one of its message's `stamps`, or None."""
     times = [stages.purged_at(delivery)]
     digests = _digests_of(stamps)
-    # `may_be_revoked` is False if the statement that read the delivery found no revocation of its ID.
     if delivery.may_be_revoked:
         digests.add(delivery.id_digest)
     if digests:

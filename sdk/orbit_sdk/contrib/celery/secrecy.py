@@ -1,13 +1,8 @@
 """Marks a message that is being sent as sensitive, or as one whose caller has hidden its arguments.
 
-Celery shows a call's arguments in logs and monitors through two headers, the *reprs*: `argsrepr` and `kwargsrepr`.
-There are two ways to keep arguments secret. A caller can set the reprs to harmless texts, which makes the message
-HIDDEN. Or the task has Orbit's option `sensitive`, which makes it SENSITIVE, and its reprs are replaced here.
-
-A message can also carry *signatures*: Celery's descriptions of further calls, such as the rest of a chain. Their
-arguments can be secret too.
-
-`sending.py` passes every message through `classified`, and `worker/concealing.py` acts on the mark when the task runs.
+Celery shows a call's arguments in logs and monitors through two headers, the *reprs*: `argsrepr` and `kwargsrepr`. A
+caller can set them to harmless texts, which makes the message HIDDEN. Or the task has Orbit's option `sensitive`, which
+makes the message SENSITIVE, and its reprs are replaced here.
 """
 
 from collections.abc import Iterator
@@ -51,8 +46,7 @@ def classified(app: Celery, message: Message) -> Message:
         return _marked(message, Secrecy.HIDDEN, MASKED_REPRS)
     if _has_own_reprs(app, message, body):
         return _marked(message, Secrecy.HIDDEN, {})
-    # The message continues a task whose caller has hidden its arguments. `self.retry()` drops the caller's reprs, so
-    # they are copied from the running request.
+    # `self.retry()` drops the caller's reprs, so they are copied from the running request.
     if inherited_secrecy:
         return _marked(message, Secrecy.HIDDEN, {name: continued_request.get(name) for name in REPRS})
     # A later task of the chain or chord hides its arguments. The reprs do not describe that task, so they can stay.
@@ -84,7 +78,6 @@ def passing_on(request: dict[str, Any]) -> Iterator[None]:
 def _body_of(message: Message) -> list[Any]:
     """Return the message's body as Python objects, or an empty list if it cannot be decoded."""
     try:
-        # `published` remembers the body as it was before serialization. Without that, the message is decoded.
         body = published.body_of(message.id) or message.as_kombu([message.content_type]).payload
     except DecodeError:  # The worker reports an undecodable message.
         return []

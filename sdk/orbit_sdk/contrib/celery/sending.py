@@ -1,11 +1,4 @@
-"""Turns a Celery message into a submission, and writes it to the outbox together with its `Delivery`.
-
-The transport calls `send` for every message. That validates the message and builds its submission (`_prepare`), and
-then inserts both rows in one transaction (`write`).
-
-While a task runs, some messages must not be written at once, such as the next task of its chain. `worker/tracing.py`
-defers those messages through `holding`, and calls `write` later, in the transaction that stores the task's outcome.
-"""
+"""Turns a Celery message into a submission, and writes it to the outbox together with its delivery."""
 
 import json
 import time
@@ -37,13 +30,13 @@ from orbit_sdk.shared.generated_keys import is_workflow_key, new_outbox_key
 from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 
-# A job of the worker, the *follower*, compares each delivery with Orbit's task. It first does so after this time.
+# The follower first checks a delivery after this time.
 FIRST_CHECK_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
 class Outgoing:
-    """A valid message that is not written yet, with the idempotency key and the submission for its outbox entry."""
+    """A valid message that is not written yet."""
 
     message: Message
     key: str
@@ -61,16 +54,13 @@ def send(message: Message, queue: str) -> None:
     """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
     scope = tenants.current_scope()  # The project may keep its active tenant in this thread.
     prepare = partial(_prepare, tenants.marked(message, scope), queue, scope, workflow_ids.key_of(message))
-    # `outside_event_loop` moves the call to another thread if this one runs an event loop. `reconnecting` repeats
-    # `prepare` once if the database connection is lost.
     outgoing = outside_event_loop(partial(reconnecting, prepare))
-    defer = _defer.get()  # Outside `holding`, it returns False.
+    defer = _defer.get()
     is_deferred = defer(outgoing)
     if is_deferred:
         return
     first_try = partial(write, outgoing)
     later_try = partial(_write_if_missing, outgoing)
-    # `beat.retrying` tries again after a lost connection. Under `celery beat`, it also waits out an outage.
     write_with_retries = partial(beat.retrying, first_try, later_try)
     with masking_errors_of(outgoing.message):
         outside_event_loop(write_with_retries)
@@ -78,10 +68,7 @@ def send(message: Message, queue: str) -> None:
 
 @contextmanager
 def holding(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
-    """Offer each message that the block sends to `defer`.
-
-    If that returns True, the message is deferred, and the caller must pass it to `write` later.
-    """
+    """Offer each message that the block sends to `defer`. If that returns True, the caller must `write` it later."""
     reset_token = _defer.set(defer)
     try:
         yield
@@ -92,20 +79,19 @@ def holding(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
 def write(outgoing: Outgoing) -> None:
     """Insert the message's delivery and its outbox entry, in one transaction."""
     submission, reference = outgoing.task, reference_of(outgoing.key)
-    # A call with a unique key may *join* an equal task that is unfinished, instead of creating its own. No attempt then
-    # runs for this delivery, so the follower checks it at once.
+    # No attempt runs for a call that joins a task, so the follower checks its delivery at once.
     may_join = submission.unique_key is not None
     delivery = Delivery(
         reference=reference,
-        id_digest=reference_of(outgoing.message.id),  # `reference_of` hashes any text.
+        id_digest=reference_of(outgoing.message.id),
         queue=submission.queue,
-        origin_at=origins.current(),  # when the chain, group or chord that this message continues was sent, or now
+        origin_at=origins.current(),
         tenant=origins.tenant_for(outgoing.message.tenant),
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,
     )
-    fits = fits_orbit(submission.payload)  # whether the payload is within Orbit's limits on size and JSON
+    fits = fits_orbit(submission.payload)
     # The delivery keeps a copy of the message if Orbit may lack it: a joined task has another call's payload, a
     # sensitive payload is erased, and one that does not fit is replaced with a summary.
     if may_join or submission.sensitive or not fits:
@@ -138,14 +124,13 @@ def _prepare(message: Message, queue: str, scope: Scope, workflow_key: str | Non
     app = celery_app()
     # The ID alone will not do as a key: Celery runs a task again if its ID is reused.
     key = workflow_key or new_outbox_key(label=message.id)
-    warn_about_choice(app)  # It warns once if the project has several Celery apps and has not chosen one.
-    message = classified(app, message)  # This marks the message if its arguments are sensitive or hidden.
+    warn_about_choice(app)
+    message = classified(app, message)
     with masking_errors_of(message):
         return Outgoing(message, key, scope.submission(_submission(app, message, queue, key)))
 
 
 def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTask:
-    """Build the submission for a message, with Orbit's options for its task if this process knows the task."""
     submission = SubmitTask(
         queue=queue,
         handler=message.task_name,
@@ -164,5 +149,4 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
         else:
             submission = options.apply(submission, (), {})
     check_submission(submission)
-    # If a header names one of the project's tenants, the unique key is made specific to that tenant.
     return tenants.within_tenant(submission, message, app)

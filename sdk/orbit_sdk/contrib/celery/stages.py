@@ -1,16 +1,4 @@
-"""The state machine of a `Delivery`: its stages, the events that change them, and how its row stores them.
-
-A delivery follows one Celery message through all its retries and replays. When the message's task ends, Orbit must
-*report* that as Celery's worker would: it stores the result in Celery's result backend, and calls the task's hooks. The
-delivery's stage says whether the message is waiting, is running, or has had its result reported.
-
-An event that can change the stage, such as the start of an attempt, is a `Step`. It has nothing to do with the steps of
-a workflow. `deliveries.py` checks each event against `TRANSITIONS`, and updates the row. Some events come from the
-*follower* (`worker/follower.py`), the background job that compares deliveries with Orbit's tasks.
-
-The row's column `state` has only the values of `State`, which are fewer than the stages. The section "Storage" below
-shows how the other stages are stored.
-"""
+"""The state machine of a delivery: its stages, the events that change them, and how its row stores them."""
 
 import enum
 import json
@@ -27,8 +15,7 @@ class Stage(enum.Enum):
 
     QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
     REQUEUED = enum.auto()  # A run has put the message back in its queue, so the next run is a redelivery.
-    # The project has purged its queue, which also sends Orbit a cancel for the task. If an attempt begins before that
-    # cancel arrives, the attempt discards the message instead of running it.
+    # Its queue was purged. An attempt that begins before Orbit gets the cancel discards the message.
     PURGED = enum.auto()
     CANCELED = enum.auto()  # Orbit has canceled the task, but the result REVOKED has not been reported yet.
     RUNNING = enum.auto()
@@ -49,13 +36,12 @@ class Step(enum.Enum):
     REOPEN = enum.auto()  # The task is replayed.
     LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
     PURGE = enum.auto()  # The project purges the task's queue.
-    # The follower finds that many tasks were canceled at once. It takes them all out of their queues now, and reports
-    # their results later, in batches. A single canceled task needs no such stage, and goes straight to END.
+    # The follower takes the tasks of a mass cancel out of their queues, and reports them later, in batches. A single
+    # canceled task goes straight to END.
     CANCEL = enum.auto()
     ABANDON = enum.auto()  # The follower finds the task UNKNOWN.
 
 
-# Groups of stages.
 IN_QUEUE = (Stage.QUEUED, Stage.REQUEUED)  # They count toward the length of a queue.
 WAITING = (*IN_QUEUE, Stage.PURGED, Stage.CANCELED)  # all the stages that are stored as State.WAITING
 STARTED = (Stage.RUNNING, Stage.ABANDONED)  # all the stages that are stored as State.RUNNING
@@ -75,7 +61,6 @@ TRANSITIONS: dict[Step, dict[Stage, tuple[Stage, ...]]] = {
 
 
 def allows(step: Step, delivery: Delivery) -> bool:
-    """Return whether the step may happen in the delivery's stage."""
     return stage_of(delivery) in TRANSITIONS[step]
 
 
@@ -88,8 +73,7 @@ def check(step: Step, source: Stage, target: Stage) -> None:
 # -- Storage
 #
 # Four stages share their `state` with QUEUED or RUNNING. A *mark*, which is a special value in another column,
-# distinguishes them. The column `outcome` normally has the JSON that an attempt reports to Orbit, and `worker` has the
-# name of the attempt's worker.
+# distinguishes them.
 #
 #   Stage       state     Mark
 #   REQUEUED    WAITING   outcome is "requeued"
@@ -100,8 +84,7 @@ def check(step: Step, source: Stage, target: Stage) -> None:
 _PURGED_AT = "purged_at"
 _LEFT_QUEUE = f'{{"{_PURGED_AT}"'  # The text {"purged_at", which begins the marks of PURGED and CANCELED.
 
-# This mark is a bare value, because it is passed to `deliveries.end` as a run's outcome. The other marks are dicts of
-# column values for an update.
+# This mark is a bare value, because it is passed to `deliveries.end` as a run's outcome.
 REQUEUED_OUTCOME = "requeued"
 # CANCELED is stored like PURGED, so that it too leaves the queue, but without a time. The time only tells an attempt to
 # discard the task, and Orbit starts no attempt of a task that it has canceled.
@@ -115,7 +98,6 @@ def stage_of(delivery: Delivery) -> Stage:
 
 
 def stage_in(columns: Mapping[str, Any]) -> Stage:
-    """Return the stage that these column values stand for."""
     if columns["state"] == State.RUNNING:
         return Stage.ABANDONED if columns["worker"] == ABANDONED_MARK["worker"] else Stage.RUNNING
     if columns["state"] != State.WAITING:
@@ -127,14 +109,10 @@ def stage_in(columns: Mapping[str, Any]) -> Stage:
 
 
 def purged_mark(moment: float) -> dict[str, str]:
-    """Return the column values that mark a waiting delivery as purged at `moment`."""
     return {"outcome": json.dumps({_PURGED_AT: moment})}
 
 
 def purged_at(delivery: Delivery) -> float | None:
-    """Return when the delivery was purged, or None.
-
-    START does not clear the mark. So an attempt that starts a purged delivery still finds it, and discards the task.
-    """
+    """Return when the delivery was purged, or None. START keeps the mark, so that the attempt discards the task."""
     outcome = json.loads(delivery.outcome or "null")
     return outcome.get(_PURGED_AT) if isinstance(outcome, dict) else None

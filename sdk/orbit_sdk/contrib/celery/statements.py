@@ -56,9 +56,7 @@ def delete(model: type[models.Model], keys: Collection[str]) -> None:
 def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
     """Set `fields` in the delivery that matches `where` and return it, or return None if there is none.
 
-    An attempt uses this to start a delivery. The result's `may_be_revoked` says whether its Celery ID has a
-    `Revocation`, which saves the attempt a query. On PostgreSQL, one UPDATE changes and returns the row. Other
-    databases read the row first, and then update it if it still matches.
+    The same read sets `may_be_revoked`, which saves the attempt a query.
     """
     connection, table = connections[entries.database()], Delivery._meta.db_table
     is_revoked = " OR ".join(
@@ -92,7 +90,6 @@ def _update_sql(
 
 
 def _pairs(connection: BaseDatabaseWrapper, names: Iterable[str], separator: str) -> str:
-    """Return the SQL `name = %s` for each name, joined by `separator`."""
     return separator.join(f"{connection.ops.quote_name(name)} = %s" for name in names)
 
 
@@ -105,5 +102,4 @@ def _columns(model: type[models.Model]) -> list[str]:
 
 
 def _plain(value: object) -> Any:
-    """Return the value of a `Choices` member, and any other value as it is."""
     return value.value if isinstance(value, models.Choices) else value

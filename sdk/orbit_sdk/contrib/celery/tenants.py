@@ -34,7 +34,6 @@ def current_scope() -> tenants.Scope:
 
 
 def marked(message: Message, scope: tenants.Scope) -> Message:
-    """Return the message with the scope's tenant in its properties, if the backend has the option."""
     if orbit_backend().options.get("CURRENT_TENANT") is None:
         return message
     return replace(message, properties={**message.properties, TENANT: scope.tenant or ""})
@@ -61,7 +60,7 @@ def owned_by(tenant: str) -> Q:
 
 
 def activated(request: Request, attempt: object = None) -> AbstractContextManager[None]:
-    """Return a context manager that activates the request's tenant. `attempt` is the worker's context."""
+    """Return a context that activates the request's tenant. `attempt` is the worker's context."""
     return tenant_activation.activated(orbit_backend().options, of_request(request) or None, attempt)
 
 

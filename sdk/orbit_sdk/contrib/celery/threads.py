@@ -23,10 +23,8 @@ _LOCKED = (
 
 
 def outside_event_loop(function: Callable[[], T]) -> T:
-    """Call `function`, and use another thread for that if this one runs an event loop."""
     if not is_in_event_loop() or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         return function()
-    # The copy of the context lets the other thread see the caller's context variables.
     return _executor(os.getpid()).submit(copy_context().run, _like_a_request, function).result()
 
 

@@ -35,9 +35,7 @@ def install() -> None:
     """Make Celery refuse to wait for an uncommitted message, and register its classes with `sends_through_outbox`.
 
     The methods are patched, because programs create results from Celery's own classes and would not use a subclass.
-
-    The registration lets an atomic task run an `on_commit` callback before the commit, if the callback only sends
-    Celery tasks.
+    The registration lets an atomic task run an `on_commit` callback that only sends Celery tasks before the commit.
     """
     for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native", "iter_native"))):
         for name in names:
@@ -72,7 +70,6 @@ def note_sent(celery_id: str) -> None:
 
 
 def _refusing_to_wait_forever(wait: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a waiting method so that it raises an error if the result needs an uncommitted message."""
 
     @wraps(wait)
     def checked(result: ResultBase, *args: Any, **kwargs: Any) -> Any:
@@ -88,9 +85,8 @@ def _is_uncommitted(result: ResultBase) -> bool:
     connection = connections[entries.database()]
     if not connection.in_atomic_block or not result.app or not uses_orbit(result.app):
         return False
-    ids = set(_ids_behind(result))  # A delivery's `id_digest` is the `reference_of` such an ID.
-    # A `TestCase` never commits, and `note_sent` records nothing in it. There, a message counts as uncommitted while
-    # its delivery is still WAITING. In any other transaction, it counts if `note_sent` has left a callback for it.
+    ids = set(_ids_behind(result))
+    # A `TestCase` never commits, and `note_sent` records nothing in it, so the delivery's state decides there.
     if has_test_case_block(open_blocks(connection)):
         waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=State.WAITING)
         return not result.app.conf.task_always_eager and waiting.exists()

@@ -38,15 +38,12 @@ class QueueLengths:
 
 
 class Channel(ChannelHooks, virtual.Channel):
-    """Writes Celery's messages to the outbox, and counts and purges queues. It refuses to consume.
-
-    kombu calls the methods. It reaches `count_messages` and `discard_messages` through `ChannelHooks`.
-    """
+    """Writes Celery's messages to the outbox, and counts and purges queues. It refuses to consume."""
 
     client = QueueLengths()
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
-        """Write a task's message to the outbox. Every `delay()` and `apply_async()` ends here."""
+        """Write a task's message to the outbox."""
         require_django()
         from orbit_sdk.contrib.celery import sending
 
@@ -125,8 +122,6 @@ def _refuse_other_message(exchange: str, routing_key: str) -> None:
 
 
 class Transport(virtual.Transport):
-    """The class that kombu loads for the URL `orbit://`."""
-
     Channel = Channel
     driver_type = driver_name = SCHEME
     default_connection_params: dict[str, object] = {}  # kombu would warn that the URL has no host.

@@ -1,4 +1,4 @@
-# Needs python3 (3.11 or newer), pip and make. Everything else is installed into .venv (tests: database servers by apt).
+# Needs python3 (3.15 or newer), pip and make. Everything else is installed into .venv (tests: database servers by apt).
 
 PYTHON ?= python3
 ARGS ?=
@@ -11,15 +11,15 @@ endif
 
 .DEFAULT_GOAL := help
 .PHONY: help demo run test test-all test-fast test-django check format doctor env pins docs settings-page schemas \
-	dist ranges deploy-test torture compare
+	dist deploy-test torture compare
 
 help:
 	@echo "make demo         install Orbit, run example tasks and stop, in about a minute"
 	@echo "make run          run a node with the admin site until Ctrl-C"
-	@echo "make test         test each feature's main case, and the main workflow on every database (ARGS='-k name' is passed to pytest; ARGS=--ci runs what CI runs; DJANGO=6.1 selects Django)"
+	@echo "make test         test each feature's main case, and the main workflow on every database (ARGS='-k name' is passed to pytest; ARGS=--ci runs what CI runs; DJANGO=6.0 selects Django)"
 	@echo "make test-all     run the full suite, with old releases and every Django"
 	@echo "make test-fast    run the unit tests and the main workflow on SQLite, in about 30 seconds"
-	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs Python 3.12)"
+	@echo "make test-django  test Django projects and the server on Django 6.0 and 6.1"
 	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"
 	@echo "make compare      measure Orbit and seven other task queues under light and sustained load (ARGS=--help lists the options)"
 	@echo "make check        check lint, types, import layers, migrations, published schemas and the manual's links"
@@ -27,7 +27,6 @@ help:
 	@echo "make doctor       report missing prerequisites and how to fix them"
 	@echo "make format       format the code"
 	@echo "make dist         build the packages and test installing them from wheels and from git (ARGS=wheels or ARGS=git)"
-	@echo "make ranges       test the SDK with the oldest and newest supported versions of its dependencies"
 
 demo:
 	@$(PYTHON) -m tools.demo
@@ -73,9 +72,6 @@ schemas: env
 
 dist:
 	@$(PYTHON) -m tools.dist $(ARGS)
-
-ranges:
-	@$(PYTHON) -m tools.ranges
 
 deploy-test: env
 	@.venv/bin/python -m tools.fresh_debian $(ARGS)

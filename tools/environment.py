@@ -1,6 +1,6 @@
 """Creates the virtual environment `.venv` and installs the pinned requirements.
 
-Works with nothing but Python ≥ 3.11 and pip. Where Debian's venv module is missing, the environment is made without pip
+Works with nothing but Python and pip. Where Debian's venv module is missing, the environment is made without pip
 and filled by the system's pip from outside.
 """
 
@@ -21,7 +21,6 @@ PYTHON = VENV / "bin" / "python"
 STAMP = VENV / "orbit-groups.json"
 DOCS_VENV = ROOT / "var" / "docs" / "venv"
 INSTALL_LOG = LOGS / "install.txt"
-PYTHON_MIN = (3, 11)
 
 RUN_GROUPS = ("build", "server", "sdk", "cli")
 TEST_GROUPS = (*RUN_GROUPS, "mysql", "postgresql", "otel", "dev")
@@ -40,15 +39,6 @@ def own_settings() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name.startswith("ORBIT_")}
 
 
-def require_python() -> None:
-    """Raises StepFailed if the Python that runs this is too old."""
-    if sys.version_info < PYTHON_MIN:
-        raise StepFailed(
-            f"Python {sys.version_info[0]}.{sys.version_info[1]} is too old, Orbit needs 3.11 or newer",
-            next_command="make demo PYTHON=python3.11",
-        )
-
-
 def ensure_step(steps: Steps, groups: Iterable[str]) -> None:
     """`ensure` as one step on the terminal."""
     with steps.step("environment") as step:
@@ -59,7 +49,6 @@ def ensure_step(steps: Steps, groups: Iterable[str]) -> None:
 
 def ensure(groups: Iterable[str]) -> bool:
     """Make `.venv` and install the missing groups of requirements; whether there were any. Raises StepFailed."""
-    require_python()
     LOGS.mkdir(parents=True, exist_ok=True)
     wanted = {group: _fingerprint(group) for group in groups}
     if not _works():
@@ -74,7 +63,6 @@ def ensure(groups: Iterable[str]) -> bool:
 
 def ensure_separate(venv: Path, group: str) -> None:
     """Gives one group an environment of its own, which is rebuilt when the pins change. Raises StepFailed."""
-    require_python()
     python, stamp = venv / "bin" / "python", venv / "orbit-fingerprint"
     if not (python.exists() and stamp.exists() and stamp.read_text() == _fingerprint(group)):
         _make(venv)
@@ -103,7 +91,7 @@ def _stamp() -> dict[str, str]:
     """Returns each installed group's fingerprint. A `.venv` created by hand has none; it is filled, not removed."""
     try:
         stamp = json.loads(STAMP.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return stamp if isinstance(stamp, dict) else {}
 
@@ -112,8 +100,8 @@ def _works() -> bool:
     """A virtual environment breaks when its folder or its interpreter moves."""
     if not PYTHON.exists():
         return False
-    probe = "import sys; raise SystemExit(sys.version_info < (3, 11) or sys.prefix != sys.argv[1])"
-    return subprocess.run([PYTHON, "-c", probe, str(VENV)], capture_output=True, check=False).returncode == 0
+    probe = "import sys, tools; raise SystemExit(sys.prefix != sys.argv[1])"  # `tools` refuses an old Python.
+    return subprocess.run([PYTHON, "-c", probe, VENV], cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
 def _make(venv: Path) -> None:
@@ -129,7 +117,8 @@ def _make(venv: Path) -> None:
 
 
 def _install(python: Path, groups: list[str]) -> None:
-    install = [*_pip(python), "install", "--no-input", "--disable-pip-version-check"]
+    # The pins are complete. Resolving them would fail, because django-celery-beat still excludes Django 6.1.
+    install = [*_pip(python), "install", "--no-input", "--disable-pip-version-check", "--no-deps"]
     requirements = [argument for group in groups for argument in ("-r", str(_requirements(group)))]
     if not _logged([*install, *requirements]):
         raise StepFailed(
@@ -138,7 +127,7 @@ def _install(python: Path, groups: list[str]) -> None:
             log=INSTALL_LOG,
         )
     # The SDK's own folder, so that its examples and the command `orbit` run the code in this checkout.
-    if "sdk" in groups and not _logged([*install, "--no-deps", "--no-build-isolation", "-e", str(SDK)]):
+    if "sdk" in groups and not _logged([*install, "--no-build-isolation", "-e", str(SDK)]):
         raise StepFailed("pip could not install the SDK from sdk/", log=INSTALL_LOG)
 
 

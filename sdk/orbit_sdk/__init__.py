@@ -3,108 +3,95 @@
 Throughout the SDK, a larger priority value is more urgent.
 """
 
-from typing import TYPE_CHECKING
-
-from orbit_sdk.lazy import lazy_exports
 from orbit_sdk.shared.version import VERSION as __version__
-
-if TYPE_CHECKING:
-    from orbit_sdk.app import App, Config, Priority, QueueConfig, TaskHandle, chain, chord, group
-    from orbit_sdk.client.asynchronous import AsyncOrbitClient
-    from orbit_sdk.client.blocking import OrbitClient
-    from orbit_sdk.credentials import Credentials
-    from orbit_sdk.errors import (
-        AlreadyExists,
-        ApiError,
-        ApplicationFull,
-        BatchItemError,
-        ConfigError,
-        Conflict,
-        ConnectionLost,
-        Exhausted,
-        FailedPrecondition,
-        IdempotencyConflict,
-        Internal,
-        InvalidArgument,
-        InvalidRequest,
-        MethodNotAllowed,
-        NotFound,
-        OrbitError,
-        OutcomeUnknown,
-        PayloadTooLarge,
-        PermissionDenied,
-        QueueFull,
-        QuotaExceeded,
-        RateLimited,
-        RevisionConflict,
-        Unauthenticated,
-        Unavailable,
-        UnsupportedMediaType,
-        UnverifiableResponse,
-        UpstreamFailed,
-        WaitTimeout,
-    )
-    from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
-    from orbit_sdk.models.cancellations import CancelResult
-    from orbit_sdk.models.children import ChildCounts
-    from orbit_sdk.models.debounce import Debounce
-    from orbit_sdk.models.events import AttemptLog, Event, EventPage
-    from orbit_sdk.models.halts import HaltedSequence
-    from orbit_sdk.models.operations import Operation, OperationEvent, Reconciliation
-    from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
-    from orbit_sdk.models.queues import Queue, QueueDepth, QueueKey, QueueStats, StartRate
-    from orbit_sdk.models.run_now import RunNowResult
-    from orbit_sdk.models.tasks import (
-        Accepted,
-        Attempt,
-        LateReport,
-        Receipt,
-        RetryPolicy,
-        Step,
-        SubmitTask,
-        Task,
-        TaskError,
-        TaskSummary,
-        Waiting,
-    )
-    from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
-    from orbit_sdk.models.workers import ConnectedWorker
-    from orbit_sdk.states import (
-        BatchStatus,
-        Decision,
-        EventType,
-        OperationDecision,
-        OperationState,
-        Policy,
-        RetryMode,
-        RetryPriority,
-        TaskState,
-    )
-    from orbit_sdk.tasks.schedule_option import Schedule
-    from orbit_sdk.worker import (
-        Cancelled,
-        ChildFailed,
-        Context,
-        Done,
-        DuplicateStep,
-        Fail,
-        NotDone,
-        Retry,
-        Snooze,
-        TaskLogHandler,
-        Unknown,
-        Worker,
-        WorkerRefused,
-        WorkerStuck,
-    )
-else:
-    _MODULES = (
-        *("errors", "states", "models.debounce", "models.tasks", "tasks.schedule_option", "worker.outcomes"),
-        *("worker.workflows.reconciling", "credentials", "models", "models.cancellations", "models.children"),
-        *("models.halts", "models.operations", "models.queues", "models.run_now", "models.unknown", "models.workers"),
-        *("client", "client.asynchronous", "worker", "app"),
-    )
-    __getattr__ = lazy_exports(__name__, _MODULES)
+lazy from orbit_sdk.app import App, Config, Priority, QueueConfig, TaskHandle, chain, chord, group
+lazy from orbit_sdk.client.asynchronous import AsyncOrbitClient
+lazy from orbit_sdk.client.blocking import OrbitClient
+lazy from orbit_sdk.credentials import Credentials
+lazy from orbit_sdk.errors import (
+    AlreadyExists,
+    ApiError,
+    ApplicationFull,
+    BatchItemError,
+    ConfigError,
+    Conflict,
+    ConnectionLost,
+    Exhausted,
+    FailedPrecondition,
+    IdempotencyConflict,
+    Internal,
+    InvalidArgument,
+    InvalidRequest,
+    MethodNotAllowed,
+    NotFound,
+    OrbitError,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    PermissionDenied,
+    QueueFull,
+    QuotaExceeded,
+    RateLimited,
+    RevisionConflict,
+    Unauthenticated,
+    Unavailable,
+    UnsupportedMediaType,
+    UnverifiableResponse,
+    UpstreamFailed,
+    WaitTimeout,
+)
+lazy from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
+lazy from orbit_sdk.models.cancellations import CancelResult
+lazy from orbit_sdk.models.children import ChildCounts
+lazy from orbit_sdk.models.debounce import Debounce
+lazy from orbit_sdk.models.events import AttemptLog, Event, EventPage
+lazy from orbit_sdk.models.halts import HaltedSequence
+lazy from orbit_sdk.models.operations import Operation, OperationEvent, Reconciliation
+lazy from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
+lazy from orbit_sdk.models.queues import Queue, QueueDepth, QueueKey, QueueStats, StartRate
+lazy from orbit_sdk.models.run_now import RunNowResult
+lazy from orbit_sdk.models.tasks import (
+    Accepted,
+    Attempt,
+    LateReport,
+    Receipt,
+    RetryPolicy,
+    Step,
+    SubmitTask,
+    Task,
+    TaskError,
+    TaskSummary,
+    Waiting,
+)
+lazy from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
+lazy from orbit_sdk.models.workers import ConnectedWorker
+lazy from orbit_sdk.states import (
+    BatchStatus,
+    Decision,
+    EventType,
+    OperationDecision,
+    OperationState,
+    Policy,
+    RetryMode,
+    RetryPriority,
+    TaskState,
+)
+lazy from orbit_sdk.tasks.schedule_option import Schedule
+lazy from orbit_sdk.worker import (
+    Cancelled,
+    ChildFailed,
+    Context,
+    Done,
+    DuplicateStep,
+    Fail,
+    NotDone,
+    Retry,
+    Snooze,
+    TaskLogHandler,
+    Unknown,
+    Worker,
+    WorkerRefused,
+    WorkerStuck,
+)
 
 __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version__", "chain", "chord", "group"]
 

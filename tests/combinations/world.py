@@ -5,10 +5,10 @@ from contextlib import contextmanager
 from contextvars import Context
 from typing import NamedTuple
 
+from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from orbit_sdk import OrbitClient
-from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.worker.follow_ups import FollowUps
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
@@ -105,11 +105,11 @@ class World:
 
     @contextmanager
     def recording_calls(self):
-        compat.task_enqueued.connect(self._on_enqueued)
+        task_enqueued.connect(self._on_enqueued)
         try:
             yield
         finally:
-            compat.task_enqueued.disconnect(self._on_enqueued)
+            task_enqueued.disconnect(self._on_enqueued)
 
     def _on_enqueued(self, task_result, **_):
         function, name = task_result.task.func, task_result.kwargs["call"]

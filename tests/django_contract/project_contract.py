@@ -11,7 +11,7 @@ from tests.support import engine
 from tests.support.databases import private_database
 from tests.support.fixtures import RunningOrbit
 from tests.support.postgres import PrivatePostgres, private_postgres
-from tests.support.project_environments import python_of
+from tests.support.project_environments import DJANGO_VERSIONS, python_of
 from tests.support.server import ROOT, bootstrap
 
 PROJECT = Path(__file__).parent / "project"
@@ -35,7 +35,7 @@ def project_database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator
             yield url
 
 
-@pytest.mark.parametrize("django", ["5.2", "6.0", "6.1"])
+@pytest.mark.parametrize("django", DJANGO_VERSIONS)
 def test_the_contract_holds(django: str, orbit_server: RunningOrbit, project_database: str, tmp_path: Path) -> None:
     credentials = bootstrap(orbit_server.site.database_url, application=tmp_path.name, namespace="contract")
     environ = {

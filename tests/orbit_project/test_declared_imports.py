@@ -14,7 +14,7 @@ from packaging.utils import canonicalize_name
 
 from tests.support.server import ROOT
 
-STANDARD_LIBRARY = {*sys.stdlib_module_names, "annotationlib"}  # That module is new in Python 3.14.
+STANDARD_LIBRARY = sys.stdlib_module_names
 SERVER_PACKAGES = ("orbit_project", "tasks_app", "workers_app", "lifecycle_app")
 
 

@@ -9,7 +9,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-from tests.support.project_environments import django_versions
+from tests.support.project_environments import DJANGO_VERSIONS, OLDEST_DJANGO
 from tests.support.server import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -47,27 +47,17 @@ def test_groups_agree_on_the_versions_that_they_share(group):
 @pytest.mark.parametrize("group", ["build", "server", "sdk", "cli", "mysql", "postgresql", "dev"])
 def test_the_environment_of_the_tests_is_the_pinned_one(group):
     django = os.environ.get("ORBIT_TEST_DJANGO")
-    replaced = pins(f"django/{django}") if django else {}
+    replaced = pins(f"django/{django}") if django == OLDEST_DJANGO else {}
     expected = {name: replaced.get(name, version) for name, version in pins(group).items()}
 
     assert {name: metadata.version(name) for name in expected} == expected
 
 
-@pytest.mark.parametrize("django", django_versions())
-def test_the_pins_for_each_django_version_are_within_the_ranges(django):
-    pinned = pins(f"django/{django}")
+def test_the_range_of_django_has_the_tested_versions():
+    pinned = [pins(f"django/{OLDEST_DJANGO}")["django"], pins("server")["django"]]
 
-    assert Version(pinned["django"]).release[:2] == Version(django).release
-    assert {name for name in pinned.keys() & RANGES.keys() if pinned[name] not in RANGES[name]} == set()
-
-
-def test_the_pins_for_the_oldest_django_are_the_lower_bounds():
-    oldest = pins(f"django/{django_versions()[0]}")
-    bounds = {name: Version(bound.version) for name in RANGES for bound in RANGES[name] if bound.operator == ">="}
-    # The server's tests need a newer client. Only the SDK uses this library, and `make ranges` tests its bound.
-    names = RANGES.keys() - {"websockets"}
-
-    assert {name: Version(oldest[name]) for name in names} == {name: bounds[name] for name in names}
+    assert tuple(version.rpartition(".")[0] for version in pinned) == DJANGO_VERSIONS
+    assert all(version in RANGES["django"] for version in pinned)
 
 
 def test_the_servers_extras_repeat_the_ranges_of_the_sdk():
@@ -79,7 +69,7 @@ def test_the_usual_pins_close_known_holes():
     server = pins("server")
     assert Version(server["daphne"]) >= Version("4.2.3")
     assert Version(server["djangorestframework"]) >= Version("3.17.2")
-    assert Version(server["django"]) >= Version("5.2.19")
+    assert Version(server["django"]) >= Version("6.1.4")
 
 
 def test_the_sdk_asks_for_the_versions_that_are_pinned_here():

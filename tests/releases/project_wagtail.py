@@ -52,12 +52,11 @@ def gunicorn(programs: Programs) -> Iterator[Site]:
         yield site
 
 
-@pytest.mark.parametrize("environment", ["wagtail", "wagtail-django-5.2"])
-def test_wagtail_loses_no_task_in_an_upgrade_or_with_a_killed_worker(environment: str, tmp_path: Path) -> None:
+def test_wagtail_loses_no_task_in_an_upgrade_or_with_a_killed_worker(tmp_path: Path) -> None:
     documents = tmp_path / "media" / "documents"
     with deployed("5c42f5a", tmp_path) as deployment:
         programs = deployment.programs
-        programs.python = python_of(environment)
+        programs.python = python_of("wagtail")
         programs.environ["DJANGO_SETTINGS_MODULE"] = "cms.settings"
         orbit = OrbitClient.from_credentials_file(deployment.credentials, url=deployment.node.url)
 

@@ -1,9 +1,6 @@
-"""Annotations may name what only a type checker imports, without quotes, on Pythons that evaluate them lazily."""
+"""Annotations may name what only a type checker imports, without quotes."""
 
-import sys
 from typing import TYPE_CHECKING, NamedTuple
-
-import pytest
 
 from orbit_sdk import App, Config
 from orbit_sdk.contrib.django import task
@@ -14,9 +11,6 @@ if TYPE_CHECKING:
     from decimal import Decimal
 
     from orbit_sdk import Context
-
-if sys.version_info < (3, 14):
-    pytest.skip("annotations are lazy from Python 3.14; `make test-django` runs this", allow_module_level=True)
 
 
 class Line(NamedTuple):
@@ -46,7 +40,7 @@ def test_an_app_task_and_its_step_run_and_keep_the_types_that_can_be_resolved():
 
 
 def test_a_django_task_can_have_a_context_and_a_schedule(settings):
-    settings.TASKS = {"default": {"BACKEND": "django_tasks.backends.immediate.ImmediateBackend"}}
+    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
 
     scheduled = task(takes_context=True, schedule="0 3 * * *")(total)
 

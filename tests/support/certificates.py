@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 VALIDITY = datetime.timedelta(days=3)  # the fault run moves clocks by more than a day
-# From Python 3.13, a default context requires the authority's key usage, and key identifiers.
+# A default context requires the authority's key usage, and key identifiers.
 SIGNING = x509.KeyUsage(
     digital_signature=True,
     key_cert_sign=True,

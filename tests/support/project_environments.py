@@ -7,7 +7,6 @@ its tests.
 
 import fcntl
 import hashlib
-import os
 import shutil
 import subprocess
 import sys
@@ -15,16 +14,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tools.environment import BROWSER_GROUP, SDK, TEST_GROUPS
+from tools.environment import PYTHON, SDK
 
 ROOT = Path(__file__).resolve().parents[2]
 REQUIREMENTS = ROOT / "requirements" / "projects"
 FOLDER = ROOT / "var" / "projects"
 SERVER_REQUIREMENTS = ROOT / "requirements" / "django"
-DJANGO_6_PYTHON, SDK_PYTHON, NEWEST_PYTHON = "3.12", "3.14", "3.15"
+OLDEST_DJANGO, PINNED_DJANGO = DJANGO_VERSIONS = ("6.0", "6.1")
 OLDEST_MYSQL, NEWEST_MYSQL = "8.0.19", "9.6.0"
 _INSTALL = ("-m", "pip", "install", "--no-input", "--disable-pip-version-check", "--no-deps", "--no-compile")
-_IS_SUITABLE = "import ensurepip, sqlite3, ssl, sys; sys.exit(sys.version_info < ({}, {}))"
 
 
 class EnvironmentUnavailable(Exception):
@@ -36,12 +34,8 @@ def build_all() -> None:
     for path in sorted(REQUIREMENTS.glob("*.txt")):
         if path.stem != "common":
             python_of(path.stem)
-    for django in django_versions():
+    for django in DJANGO_VERSIONS:
         server_python(django)
-
-
-def django_versions() -> list[str]:
-    return sorted(path.stem for path in SERVER_REQUIREMENTS.glob("*.txt"))
 
 
 def python_of(name: str) -> Path:
@@ -52,39 +46,31 @@ def python_of(name: str) -> Path:
 def server_python(django_version: str) -> Path:
     """Return a Python that runs the server and its tests on that Django. Raises EnvironmentUnavailable.
 
-    Its environment holds only the packages that differ, and finds the others in one that all versions share.
+    Its environment holds only the packages that differ, and finds the others in `.venv`.
     """
-    groups = [ROOT / "requirements" / f"{group}.txt" for group in (*TEST_GROUPS, BROWSER_GROUP)]
-    shared = environment(FOLDER / "server", groups)
+    if django_version == PINNED_DJANGO:
+        return PYTHON
     folder, replacements = FOLDER / f"server-{django_version}", SERVER_REQUIREMENTS / f"{django_version}.txt"
     python = folder / "bin" / "python"
-    sources = [_pins(replacements), (SDK / "pyproject.toml").read_text(), str(_site_packages(shared))]
+    sources = [_pins(replacements), (SDK / "pyproject.toml").read_text(), str(_site_packages(PYTHON))]
     with _rebuilding(folder, sources) as is_outdated:
         if is_outdated:
-            _run(shared, "-m", "venv", "--without-pip", folder)
-            (_site_packages(python) / "shared.pth").write_text(f"{_site_packages(shared)}\n")
+            _run(PYTHON, "-m", "venv", "--without-pip", folder)
+            (_site_packages(python) / "shared.pth").write_text(f"{_site_packages(PYTHON)}\n")
             _run(python, *_INSTALL, "--ignore-installed", "-r", replacements)
             _run(python, *_INSTALL, "--no-build-isolation", "-e", SDK)
     return python
 
 
-def sdk_python() -> Path:
-    """Return a Python of the version SDK_PYTHON that runs the SDK's tests. Raises EnvironmentUnavailable."""
-    groups = [ROOT / "requirements" / f"{group}.txt" for group in TEST_GROUPS]
-    python = environment(FOLDER / f"sdk-{SDK_PYTHON}", groups, base_python(SDK_PYTHON))
-    _run(python, *_INSTALL, "--no-build-isolation", "-e", SDK)  # `celery worker` needs its entry point.
-    return python
-
-
-def environment(folder: Path, requirements: list[Path], base: Path | None = None) -> Path:
+def environment(folder: Path, requirements: list[Path]) -> Path:
     """Return the Python of the environment in `folder`, after building it if its pins have changed.
 
-    `base` is the Python to build it from, by default one that can run Django 6. Raises EnvironmentUnavailable.
+    Raises EnvironmentUnavailable.
     """
     python = folder / "bin" / "python"
     with _rebuilding(folder, [_pins(file) for file in requirements]) as is_outdated:
         if is_outdated:
-            _run(base or base_python(DJANGO_6_PYTHON), "-m", "venv", folder)
+            _run(sys.executable, "-m", "venv", folder)
             _run(python, *_INSTALL, *(f"--requirement={file}" for file in requirements))
     return python
 
@@ -93,7 +79,7 @@ def environment(folder: Path, requirements: list[Path], base: Path | None = None
 def _rebuilding(folder: Path, sources: list[str]) -> Iterator[bool]:
     """Yield whether the environment must be built. If so, it is removed first, and marked as current afterwards."""
     stamp = folder / "pins.sha256"
-    fingerprint = hashlib.sha256("\n".join(sources).encode()).hexdigest()
+    fingerprint = hashlib.sha256("\n".join([sys.version, *sources]).encode()).hexdigest()
     with _locked(folder):
         is_current = (folder / "bin" / "python").exists() and stamp.exists() and stamp.read_text() == fingerprint
         if not is_current:
@@ -121,18 +107,6 @@ def _pins(requirements: Path) -> str:
     return "\n".join(_pins(requirements.parent / line[3:]) if line.startswith("-r ") else line for line in lines)
 
 
-def base_python(version: str) -> Path:
-    """Return a Python of that version or a newer one. If none is installed, get one from conda-forge."""
-    prefix = FOLDER / f"python-{version}"
-    probe = _IS_SUITABLE.format(*version.split("."))
-    with _locked(prefix):
-        for candidate in (*_installed_pythons(), *prefix.glob("bin/python")):
-            if subprocess.run([candidate, "-c", probe], capture_output=True, check=False).returncode == 0:
-                return candidate
-        _install_from_conda_forge(prefix, f"python={version}")
-    return prefix / "bin" / "python"
-
-
 def mysql_program(version: str) -> Path:
     """Return the server program of that version of MySQL, from conda-forge. Debian has only MariaDB."""
     prefix = FOLDER / f"mysql-{version}"
@@ -147,14 +121,6 @@ def _install_from_conda_forge(prefix: Path, package: str) -> None:
     if shutil.which("micromamba") is None:
         raise EnvironmentUnavailable(f"The tests need {package}, which they install with micromamba. Install that.")
     _run("micromamba", "create", "--yes", "--prefix", prefix, "--channel", "conda-forge", package)
-
-
-def _installed_pythons() -> Iterator[Path]:
-    on_path = (shutil.which(name) for name in ("python3.12", "python3.13", "python3.14", "python3.15", "python3"))
-    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
-    yield Path(sys.executable)
-    yield from (Path(found) for found in on_path if found is not None)
-    yield from sorted(pyenv.glob("versions/3.*/bin/python"))
 
 
 def _run(*command: str | Path) -> None:

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.project_environments import django_versions
+from tests.support.project_environments import DJANGO_VERSIONS, PINNED_DJANGO
 from tests.support.selection import (
     SLOW_IN_CI,
     SLOW_IN_CI_ON_EACH_ENGINE,
@@ -62,7 +62,7 @@ def test_fault_runs_wait_for_the_other_parts():
 def test_the_full_suite_runs_the_main_workflow_on_each_django():
     chosen = choose(*argument_parser().parse_known_args(["--all"]))
 
-    assert {part.django or "5.2" for part in chosen} == set(django_versions())
+    assert {part.django or PINNED_DJANGO for part in chosen} == set(DJANGO_VERSIONS)
     assert any(part.has_wheels and part.paths == parts.WORKFLOW_TESTS for part in chosen)
 
 

@@ -3,7 +3,6 @@
 import contextlib
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,22 +12,15 @@ from tests.releases.deployment import Programs
 from tests.support import engine
 from tests.support.databases import connect, private_database
 from tests.support.deadlines import end_current_leases
-from tests.support.project_environments import server_python
+from tests.support.project_environments import DJANGO_VERSIONS, server_python
 from tests.support.server import COMMAND_SECONDS_MAX, ROOT, ServerProcess, bootstrap, orbit_environ
 
 pytestmark = pytest.mark.database
 
-VERSIONS = ("5.2", "6.0", "6.1")
-
-
-def python_with(django: str) -> Path:
-    """`.venv` has Django 5.2, which saves building one environment."""
-    return Path(sys.executable) if django == "5.2" else server_python(django)
-
 
 def manage_with(django: str, url: str, *arguments: str) -> str:
     done = subprocess.run(
-        [python_with(django), "manage.py", *arguments],
+        [server_python(django), "manage.py", *arguments],
         env=orbit_environ(url),
         cwd=ROOT,
         capture_output=True,
@@ -44,7 +36,7 @@ def databases(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[s
     """For each Django version, the URL of a database that this version has migrated."""
     with contextlib.ExitStack() as stack:
         urls = {}
-        for number, django in enumerate(VERSIONS):
+        for number, django in enumerate(DJANGO_VERSIONS):
             if request.param == "sqlite":
                 urls[django] = f"sqlite:///{tmp_path / django}.sqlite3"
             else:
@@ -71,7 +63,7 @@ def schema(url: str) -> dict[str, object]:
 
 
 def with_bare_booleans(sql: str) -> str:
-    """In a CHECK on SQLite, Django 6.1 writes `"paused" = 1` where earlier versions write the equivalent `"paused"`."""
+    """In a CHECK on SQLite, Django 6.1 writes `"paused" = 1` where 6.0 writes the equivalent `"paused"`."""
     for column in re.findall(r'("\w+") bool\b', sql):
         sql = sql.replace(f"{column} = 1", column).replace(f"{column} = 0", f"NOT {column}")
     return sql
@@ -79,7 +71,7 @@ def with_bare_booleans(sql: str) -> str:
 
 @contextlib.contextmanager
 def running(node: ServerProcess, django: str) -> Iterator[None]:
-    node.python = python_with(django)
+    node.python = server_python(django)
     node.start()
     try:
         yield
@@ -88,13 +80,13 @@ def running(node: ServerProcess, django: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("databases", "before", "after"), [("mariadb", "6.1", "5.2"), ("sqlite", "5.2", "6.1")], indirect=["databases"]
+    ("databases", "before", "after"), [("mariadb", "6.1", "6.0"), ("sqlite", "6.0", "6.1")], indirect=["databases"]
 )
 def test_a_database_does_not_depend_on_the_django_version(
     databases: dict[str, str], before: str, after: str, tmp_path: Path
 ) -> None:
-    for django in VERSIONS[1:]:
-        assert schema(databases[django]) == schema(databases[VERSIONS[0]]), f"Django {django}"
+    for django in DJANGO_VERSIONS[1:]:
+        assert schema(databases[django]) == schema(databases[DJANGO_VERSIONS[0]]), f"Django {django}"
 
     url = databases[before]
     credentials = bootstrap(url, application="tests", namespace="aged", more=("--queue", "work"))
@@ -108,7 +100,7 @@ def test_a_database_does_not_depend_on_the_django_version(
     manage_with(after, url, "orbit_check")
 
 
-@pytest.mark.parametrize("django", VERSIONS[1:])
+@pytest.mark.parametrize("django", DJANGO_VERSIONS)
 def test_no_migration_is_missing(django: str, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'empty.sqlite3'}"
 

@@ -1,4 +1,4 @@
-"""Django 6.1's system checks connect to every database by default. Orbit's commands behave as on earlier versions."""
+"""Django 6.1's system checks connect to every database by default. Orbit's commands behave as on 6.0."""
 
 import os
 import shutil
@@ -7,11 +7,11 @@ import subprocess
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.project_environments import DJANGO_VERSIONS, server_python
 from tests.support.server import COMMAND_SECONDS_MAX, ROOT, orbit_environ
 from tests.support.waiting import eventually
-from tests.versions.project_server import python_with
 
-pytestmark = pytest.mark.parametrize("django", ["5.2", "6.1"])
+pytestmark = pytest.mark.parametrize("django", DJANGO_VERSIONS)
 
 SERVER_COMMANDS = (
     "orbit_application show shop",
@@ -59,7 +59,7 @@ def project_environ(folder):
 
 def manage(django, folder, *arguments, environ=None):
     return subprocess.run(
-        [python_with(django), "manage.py", *arguments],
+        [server_python(django), "manage.py", *arguments],
         env=environ or project_environ(folder),
         cwd=folder,
         capture_output=True,
@@ -117,7 +117,7 @@ def test_a_celery_worker_does_not_wait_for_a_database_that_it_does_not_use(djang
 
     log = shop / "worker.log"
     log.touch()
-    command = [python_with(django), "-m", "celery", "--app", "shop", "worker", "-c1", "-linfo", f"--logfile={log}"]
+    command = [server_python(django), "-m", "celery", "--app", "shop", "worker", "-c1", "-linfo", f"--logfile={log}"]
     with subprocess.Popen(command, env=environ, cwd=shop) as worker:
         try:
             eventually(lambda: list(shop.glob("sent-mail/*")), COMMAND_SECONDS_MAX, describe=log.read_text)

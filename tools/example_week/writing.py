@@ -138,7 +138,7 @@ def _make_sessions(
         session_id = f"{at // 1000:012x}7000{_hash_of(namespace_id, line.name, number)}"
         WorkerSession.objects.create(
             session_id=session_id, namespace_id=namespace_id, credential_id=credential_id,
-            worker_name=f"{tenant.application}-{line.name}-{number + 1}", sdk="orbit-sdk/1.0 Python/3.11",
+            worker_name=f"{tenant.application}-{line.name}-{number + 1}", sdk="orbit-sdk/1.0 Python/3.15",
             capacity=400, queue_ids=json.dumps([queue_id]), handlers=json.dumps([list(one) for one in line.handlers]),
             resource_keys=True, node_id=NODES[number % 2], connection_id=None if gone else session_id,
             draining=(tenant.application, number) == ("archive", 0), opened_at=to_datetime(at),

@@ -52,7 +52,7 @@ def choose(options: argparse.Namespace, arguments: list[str]) -> list[Part]:
     if options.mysql:
         chosen = [replace(part, mysql=options.mysql) for part in chosen if part.server == (parts.MYSQL, "")]
     return [
-        part if part in matrix else replace(part, django=options.django or "")
+        part if part in matrix else replace(part, django=options.django or part.django)
         for part in chosen
         if options.engine in (None, part.engine)
     ]
@@ -63,12 +63,12 @@ def argument_parser() -> argparse.ArgumentParser:
     parser.add_argument("--fast", action="store_true", help="run only the unit tests and the main workflow, on SQLite")
     parser.add_argument("--all", action="store_true", help="run the full suite")
     parser.add_argument("--ci", action="store_true", help="run the wider selection that CI runs")
-    parser.add_argument("--matrix", action="store_true", help="test the other versions of Django and Python")
+    parser.add_argument("--matrix", action="store_true", help="test Django projects, wheels and Django 6.0")
     parser.add_argument("--only", choices=parts.DJANGO_MATRIX, help="run only this group of the matrix")
     parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")
     parser.add_argument("--engine", choices=(parts.POSTGRESQL, parts.MYSQL, parts.SQLITE), help="use only this engine")
     parser.add_argument("--mysql", metavar="VERSION", help="run MariaDB's tests on this version of MySQL instead")
-    parser.add_argument("--django", choices=project_environments.django_versions(), help="use this version of Django")
+    parser.add_argument("--django", choices=project_environments.DJANGO_VERSIONS, help="use this version of Django")
     return parser
 
 

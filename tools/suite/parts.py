@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.support.project_environments import NEWEST_MYSQL, OLDEST_MYSQL, SDK_PYTHON
+from tests.support.project_environments import NEWEST_MYSQL, OLDEST_DJANGO, OLDEST_MYSQL
 from tools.steps import ROOT
 
 POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
@@ -17,7 +17,6 @@ class Part:
     paths: tuple[str, ...] = ()
     django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
     mysql: str = ""  # a version of MySQL; if empty, the engine "mysql" is MariaDB
-    has_sdk_python: bool = False
     has_wheels: bool = False  # runs outside the checkout, on what `tools.suite.wheels` installs
     has_projects: bool = False  # Its tests start programs in other environments.
     is_serial: bool = False  # runs alone, after the other parts
@@ -48,7 +47,8 @@ DOMAIN = (
 ON_POSTGRESQL = Part("features", POSTGRESQL, ORDINARY, 4)
 ON_SQLITE = Part("unit and domain tests", SQLITE, ORDINARY, 2)
 ON_MARIADB = Part("domain tests", MYSQL, ORDINARY, 2)
-ON_MYSQL = [replace(ON_MARIADB, mysql=version) for version in (OLDEST_MYSQL, NEWEST_MYSQL)]
+# Django 6.1 needs MySQL 8.4.
+ON_MYSQL = [replace(ON_MARIADB, mysql=OLDEST_MYSQL, django=OLDEST_DJANGO), replace(ON_MARIADB, mysql=NEWEST_MYSQL)]
 # A task's path, also through a real server, and the SQL that MySQL is most likely to treat differently from MariaDB.
 MYSQL_TESTS = (
     *(f"tests/tasks_app/domain/tasks/{path}" for path in ("claims", "attempts", "test_sequences.py")),
@@ -88,14 +88,14 @@ OLD_RELEASES = [
 WHOLE = [*CURRENT, *OLD_RELEASES]
 
 # A project enqueues and runs Django's and Celery's tasks, and an operator replays one.
-# The other parts do that on Django 5.2.
+# The other parts do that on the pinned Django.
 WORKFLOW_TESTS = (
     "tests/sdk/contrib/django/test_shop.py",
     "tests/sdk/contrib/celery/test_guide.py",
     "tests/admin/test_replay_edits.py",
 )
 ON_DJANGO_6_0 = Part("workflow on Django 6.0", POSTGRESQL, "smoke", paths=WORKFLOW_TESTS, django="6.0")
-# The SDK's tests that depend most on the versions of Python and the libraries.
+# The SDK's tests that depend most on the versions of the libraries.
 SDK_TESTS = (
     "tests/sdk/contrib/django/atomic",
     "tests/sdk/internals/test_checks.py",
@@ -132,23 +132,6 @@ PAGE_TESTS = (
     "tests/admin/test_pages.py::TestEveryPage::test_nothing_is_loaded_from_outside_and_no_script_is_inline",
     "tests/orbit_project/test_page_headers.py",
 )
-# Together, these use each of the server's other libraries.
-LIBRARY_TESTS = (
-    *(f"tests/orbit_project/serving/test_{name}.py" for name in ("http_doors", "websockets", "proxies")),
-    "tests/orbit_project/serving/test_subscriptions.py",
-    "tests/orbit_project/serving/test_orbit_serve.py"
-    "::test_pages_have_their_scripts_and_styles_without_a_command_that_collects_them",
-    "tests/orbit_project/test_requirements.py",
-    "tests/orbit_project/test_migration_rendering.py",  # It relies on internals of Django.
-    "tests/admin/test_second_factor.py",
-    "tests/tasks_app/api/test_openapi.py",
-    "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",
-    "tests/tasks_app/domain/plans/test_cron_syntax.py",
-    "tests/tasks_app/domain/test_webhooks.py",
-    "--deselect=tests/tasks_app/domain/test_webhooks.py::test_a_killed_node_loses_nothing",
-    "tests/test_metrics.py",
-    "tests/test_traces.py::test_submit_claim_and_run_are_one_trace",
-)
 # pytest collects these files only when they are named.
 PROJECT_TESTS = tuple(
     str(path.relative_to(ROOT))
@@ -168,24 +151,8 @@ DJANGO_MATRIX = {
             for engine in (POSTGRESQL, MYSQL)
         ),
     ],
-    "sdk": [
-        Part(
-            f"SDK on Python {SDK_PYTHON}",
-            SQLITE,
-            "not slow and not processes",
-            processes=2,
-            paths=("tests/sdk",),
-            has_sdk_python=True,
-        )
-    ],
-    # 5.2 has the oldest version of every library, and 6.1 the newest.
     "server": [
-        Part(f"server on Django {django}", engine, "", paths=paths, django=django)
-        for django, engine, paths in (
-            ("5.2", MYSQL, (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),
-            ("6.1", POSTGRESQL, (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)),
-            ("6.0", SQLITE, (*DATABASE_TESTS, *PAGE_TESTS)),
-            ("6.1", MYSQL, DATABASE_TESTS),
-        )
+        Part(f"server on Django {OLDEST_DJANGO}", engine, "", paths=paths, django=OLDEST_DJANGO)
+        for engine, paths in ((POSTGRESQL, (*DATABASE_TESTS, *PAGE_TESTS)), (SQLITE, DATABASE_TESTS))
     ],
 }

@@ -13,6 +13,7 @@ from orbit_project.config.setting_text import without_password
 from tests.support import project_environments
 from tests.support.mariadb import MariaDBUnavailable, start_private_mariadb
 from tests.support.postgres import PostgresUnavailable, private_postgres
+from tests.support.project_environments import PINNED_DJANGO
 from tools import environment, system_packages
 from tools.steps import LOGS, StepFailed, Steps, emptied, run_program
 from tools.suite import wheels
@@ -26,7 +27,6 @@ def prepare() -> None:
     """Everything that the tests need on this machine. Raises StepFailed."""
     steps = Steps("Orbit · getting ready", 2)
     with steps.step("packages") as step:
-        environment.require_python()
         installed = system_packages.ensure()
         step.result = f"installed {' '.join(installed)}" if installed else "nothing to install"
     for_browsers = () if chromium() is None else (environment.BROWSER_GROUP,)
@@ -54,9 +54,7 @@ def installation_for(part: Part) -> Installation:
             project_environments.build_all()
         if part.has_wheels:
             return wheels.install()
-        if part.has_sdk_python:
-            return Installation(project_environments.sdk_python())
-        return Installation(project_environments.server_python(part.django) if part.django else environment.PYTHON)
+        return Installation(project_environments.server_python(part.django or PINNED_DJANGO))
     except project_environments.EnvironmentUnavailable as reason:
         raise StepFailed(str(reason), next_command="make test-django") from reason
 

@@ -1,16 +1,16 @@
-"""Installs Orbit as a user gets it today: from wheels, on the newest Python, with unpinned libraries.
+"""Installs Orbit as a user gets it today: from wheels, with unpinned libraries.
 
 The tests run beside the installation, in a copy of the checkout that has none of the packages' source.
 """
 
 import atexit
 import shutil
+import sys
 import tempfile
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 
-from tests.support.project_environments import NEWEST_PYTHON, base_python
 from tools.steps import LOGS, ROOT, emptied, run_program
 
 PACKAGE_FILES = (
@@ -31,7 +31,7 @@ class Installation:
 
 @cache
 def install() -> Installation:
-    """The installation lasts until this process exits. Raises StepFailed or EnvironmentUnavailable."""
+    """The installation lasts until this process exits. Raises StepFailed."""
     top = Path(tempfile.mkdtemp(prefix="orbit-wheels-")).resolve()
     atexit.register(shutil.rmtree, top, ignore_errors=True)
     source, folder = copy_of(PACKAGE_FILES, top / "source"), copy_of(TEST_FILES, top / "run")
@@ -40,7 +40,7 @@ def install() -> Installation:
     log = emptied(LOGS / "install-wheels.txt")
     run = partial(run_program, log=log, folder=folder, next_command="make test-django ARGS=--only=wheels")
 
-    run([base_python(NEWEST_PYTHON), "-m", "venv", top / "venv"])
+    run([sys.executable, "-m", "venv", top / "venv"])
     run([*pip, "wheel", "--no-deps", "--wheel-dir=dist", source, source / "sdk"])
     [server], [sdk] = folder.glob("dist/orbit_server-*"), folder.glob("dist/orbit_sdk-*")
     run([*pip, "install", "--no-compile", f"{server}[dev,browser,mysql]"])

@@ -61,10 +61,9 @@ class _StrictDecoder(json.JSONDecoder):
 
 
 def _explain(error: json.JSONDecodeError) -> str:
-    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
+    rest = error.doc[error.pos :]
     if not rest:
         return "it ends too early"
-    # For a trailing comma, the error's position is the comma from Python 3.13, and the bracket after it before that.
-    if re.match(r",\s*[\]}]", rest) or (before.endswith(",") and rest[0] in "]}"):
+    if re.match(r",\s*[\]}]", rest):
         return "JSON allows no comma before a closing bracket"
     return next((hint for pattern, hint in _HINTS if pattern.match(rest)), error.msg.removesuffix(" at"))

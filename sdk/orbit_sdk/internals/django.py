@@ -1,4 +1,4 @@
-"""Everything that relies on names that Django and the backport django-tasks do not document.
+"""Everything that relies on names that Django does not document.
 
 Other modules call the small functions here instead of using those names. `NAMES` lists the names, so that a check can
 warn when a new version of Django has dropped one.
@@ -35,6 +35,8 @@ NAMES = (
     Names("django.core.management.base:BaseCommand", ("_called_from_command_line",)),
     Names("django.core.signals:request_started", ("receivers",)),
     Names("django.utils.autoreload", ("get_child_arguments",)),
+    Names("django.tasks.backends.immediate:ImmediateBackend", ("_execute_task",)),
+    Names("django.tasks.base:TaskResult", ("_return_value",)),
 )
 
 
@@ -42,14 +44,6 @@ NAMES = (
 def check_django() -> None:
     """Warn, once for each process, if Django lacks one of the NAMES."""
     expect(NAMES)
-
-
-def task_names(package: str) -> tuple[Names, ...]:
-    """Return the private names that the SDK uses of `package`, which is Django's tasks package or its backport."""
-    return (
-        Names(f"{package}.backends.immediate:ImmediateBackend", ("_execute_task",)),
-        Names(f"{package}.base:TaskResult", ("_return_value",)),
-    )
 
 
 # -- Transactions

@@ -86,8 +86,7 @@ def _follow_into_thread_pools() -> None:
     Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook.
     """
     original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
-    # This subclass, new in Python 3.14, pickles its functions, so they cannot be wrapped. `()` matches no pool.
-    pickling_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())
+    pickling_pool = concurrent.futures.InterpreterPoolExecutor  # It cannot pickle a wrapped function.
 
     @wraps(original)
     def submit(pool: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:

@@ -18,7 +18,6 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 _STARTED_AT = time.time()
-_PARSE_RETRIES = 10
 
 
 class OwnArguments(NamedTuple):
@@ -89,8 +88,8 @@ def _source_of(function: FunctionType) -> "_Source | None":
     try:
         # A nested function's source is indented, so it is parsed as the body of an `if`. `textwrap.dedent` would fail
         # if the function contains a multi-line string.
-        tree = _parse(f"if True:\n{inspect.getsource(code)}")
-    except (OSError, SyntaxError, TokenError):  # The file is missing, or has changed since its import.
+        tree = ast.parse(f"if True:\n{inspect.getsource(code)}")
+    except OSError, SyntaxError, TokenError:  # The file is missing, or has changed since its import.
         return None
     match tree.body:
         case [ast.If(body=[ast.FunctionDef() | ast.AsyncFunctionDef() as definition])] if (
@@ -98,18 +97,6 @@ def _source_of(function: FunctionType) -> "_Source | None":
         ):
             return _Source(definition, is_doubtful=_may_have_changed(Path(code.co_filename)))
     return None
-
-
-def _parse(text: str) -> ast.Module:
-    """Parse Python source, even while other threads do.
-
-    Early versions of Python 3.11 raise SystemError if another thread parses during a garbage collection in this one
-    (CPython issue 106905). A lock would not help, because other libraries and tracebacks use the parser too.
-    """
-    for _ in range(_PARSE_RETRIES):
-        with suppress(SystemError):
-            return ast.parse(text)
-    return ast.parse(text)
 
 
 def _may_have_changed(file: Path) -> bool:

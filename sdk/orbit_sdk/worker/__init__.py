@@ -30,30 +30,22 @@ These packages share some terms:
 Times come from `elapsed()`, the monotonic clock by which leases are timed.
 """
 
-from typing import TYPE_CHECKING
-
-from orbit_sdk.lazy import lazy_exports
-
-if TYPE_CHECKING:
-    from orbit_sdk.worker.handling.context import Context, OfferedTask
-    from orbit_sdk.worker.handling.logs import TaskLogHandler
-    from orbit_sdk.worker.outcomes import (
-        Cancelled,
-        ChildFailed,
-        DuplicateStep,
-        Fail,
-        HandlerExit,
-        Retry,
-        Snooze,
-        Unknown,
-    )
-    from orbit_sdk.worker.running.stuck import WorkerStuck
-    from orbit_sdk.worker.runtime import WorkerRefused
-    from orbit_sdk.worker.worker import Worker
-    from orbit_sdk.worker.workflows.reconciling import Done, NotDone
-else:
-    _FOR_HANDLERS = ("outcomes", "workflows.reconciling", "handling.context", "handling.logs")
-    __getattr__ = lazy_exports(__name__, (*_FOR_HANDLERS, "running.stuck", "runtime", "worker"))
+lazy from orbit_sdk.worker.handling.context import Context, OfferedTask
+lazy from orbit_sdk.worker.handling.logs import TaskLogHandler
+lazy from orbit_sdk.worker.outcomes import (
+    Cancelled,
+    ChildFailed,
+    DuplicateStep,
+    Fail,
+    HandlerExit,
+    Retry,
+    Snooze,
+    Unknown,
+)
+lazy from orbit_sdk.worker.running.stuck import WorkerStuck
+lazy from orbit_sdk.worker.runtime import WorkerRefused
+lazy from orbit_sdk.worker.worker import Worker
+lazy from orbit_sdk.worker.workflows.reconciling import Done, NotDone
 
 __all__ = ["Context", "Done", "NotDone", "OfferedTask", "TaskLogHandler", "Worker", "WorkerRefused", "WorkerStuck"]
 __all__ += ["Cancelled", "ChildFailed", "DuplicateStep", "Fail", "HandlerExit", "Retry", "Snooze", "Unknown"]

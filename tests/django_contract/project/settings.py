@@ -3,8 +3,6 @@
 import os
 from urllib.parse import unquote, urlsplit
 
-import django
-
 _url = urlsplit(os.environ["PROJECT_DATABASE_URL"])
 if _url.scheme == "mysql":
     import pymysql
@@ -26,14 +24,13 @@ else:
         }
     }
 
-TASKS_PACKAGE = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 SECRET_KEY = "only-for-tests"
 INSTALLED_APPS = ["orbit_sdk.contrib.django", "library"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 TASKS = {
     "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES": ["default", "mail"]},
-    "immediate": {"BACKEND": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"},
-    "dummy": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"},
+    "immediate": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"},
+    "dummy": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"},
     "backport": {"BACKEND": "django_tasks.backends.immediate.ImmediateBackend"},
 }
 LOGGING = {
@@ -41,5 +38,5 @@ LOGGING = {
     "disable_existing_loggers": False,
     "formatters": {"level": {"format": "%(levelname)s %(message)s"}},
     "handlers": {"file": {"class": "logging.FileHandler", "filename": os.environ["PROJECT_LOG"], "formatter": "level"}},
-    "loggers": {TASKS_PACKAGE: {"handlers": ["file"], "level": "DEBUG"}},
+    "loggers": {"django.tasks": {"handlers": ["file"], "level": "DEBUG"}},
 }

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any
 
-from orbit_sdk import App, Config
-from orbit_sdk.contrib.django.compat import TaskContext, package
+from django.tasks import TaskContext, task
 
-task = import_module(package).task  # Django's own, or the backport's
+from orbit_sdk import App, Config
 
 app = App(Config(default_queue="email", outbox=True))
 

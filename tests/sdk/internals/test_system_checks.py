@@ -9,7 +9,6 @@ import psycopg  # noqa: F401 (as the backend of a project with a pool does)
 import pytest
 from django.core.checks import Tags, run_checks
 
-from orbit_sdk.contrib.django.compat import package
 from orbit_sdk.internals import python
 from tests.support.server import ROOT
 
@@ -36,7 +35,7 @@ def test_an_untested_python_is_reported(monkeypatch):
         ("atexit", "_clear"),
         ("multiprocessing.util", "_run_after_forkers"),
         ("django.utils.autoreload", "get_child_arguments"),
-        (f"{package}.backends.immediate.ImmediateBackend", "_execute_task"),
+        ("django.tasks.backends.immediate.ImmediateBackend", "_execute_task"),
         ("asgiref.sync.SyncToAsync", "threadlocal"),
         ("sentry_sdk", "get_client"),
     ],

@@ -5,18 +5,18 @@ import secrets
 import socket
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.certificates import CertificateAuthority
-from tests.support.project_environments import base_python
 from tests.support.server import free_port
 from tools.dist import TEMPLATE_VARIABLE, isolated_environ
 
 TEMPLATE_URL = "https://github.com/cookiecutter/cookiecutter-django.git"
 TEMPLATE_COMMIT = "2d3b8809f288187b3014163a3310766b5f962cf9"
-TEMPLATE_PYTHON = "3.14"
+TEMPLATE_PYTHON = "3.14"  # The template requires exactly this version, so `generate` replaces it.
 TOOLS = ("cookiecutter==2.7.1", "uv==0.14.0")  # The template's hook locks the project's pins with uv.
 ANSWERS = (
     *("project_name=Shop", "username_type=email", "rest_api=DRF", "use_whitenoise=y"),
@@ -44,7 +44,7 @@ class CookiecutterProject:
         self._environ |= {
             "PATH": f"{self._tools / 'bin'}{os.pathsep}{self._environ['PATH']}",
             "PYTHONUNBUFFERED": "1",
-            "UV_PYTHON": str(base_python(TEMPLATE_PYTHON)),
+            "UV_PYTHON": sys.executable,
             "UV_PYTHON_DOWNLOADS": "never",
             "CFLAGS": "-O0",  # The project compiles psycopg.
             "DATABASE_URL": database_url,
@@ -61,6 +61,9 @@ class CookiecutterProject:
         self.run(sys.executable, "-m", "pip", "--python", self._tools, "install", "--no-input", "--no-compile", *TOOLS)
         self.run("git", "clone", "--no-checkout", os.environ.get(TEMPLATE_VARIABLE) or TEMPLATE_URL, template)
         self.run("git", "-C", template, "checkout", "--quiet", TEMPLATE_COMMIT)
+        for name in ("pyproject.toml", ".python-version"):
+            file = template / "{{cookiecutter.project_slug}}" / name
+            file.write_text(file.read_text().replace(TEMPLATE_PYTHON, sysconfig.get_python_version()))
         config = self.folder.with_name("cookiecutter.yaml")
         config.write_text(f"replay_dir: {self._tools}\n")
         options = ("--no-input", "--overwrite-if-exists", "--output-dir=..", f"--config-file={config}")

@@ -8,26 +8,17 @@ TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTION
 The packages follow the path of a task: `defining`, `outbox`, `server`, `worker` and `results`. Start with `backend.py`.
 """
 
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.backend import OrbitBackend as OrbitBackend
-    from orbit_sdk.contrib.django.decorator import task as task
-    from orbit_sdk.contrib.django.task_types import Task as Task
-    from orbit_sdk.contrib.django.task_types import TaskContext as TaskContext
-    from orbit_sdk.contrib.django.task_types import TaskResult as TaskResult
-else:
-    _EXPORTS = {
-        "OrbitBackend": "backend:OrbitBackend",
-        "task": "decorator:task",
-        "Task": "defining.task:OrbitTask",
-        "TaskContext": "defining.context:OrbitTaskContext",
-        "TaskResult": "results.result:OrbitTaskResult",
-    }
+# Django imports this package before its apps are ready.
+lazy from orbit_sdk.contrib.django.backend import OrbitBackend
+lazy from orbit_sdk.contrib.django.decorator import task
 
-    def __getattr__(name: str) -> object:
-        """Import a name on first use, because Django imports this package before its apps are ready."""
-        if name not in _EXPORTS:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return resolve_name(f"{__name__}.{_EXPORTS[name]}")
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.task_types import Task, TaskContext, TaskResult
+else:
+    lazy from orbit_sdk.contrib.django.defining.context import OrbitTaskContext as TaskContext
+    lazy from orbit_sdk.contrib.django.defining.task import OrbitTask as Task
+    lazy from orbit_sdk.contrib.django.results.result import OrbitTaskResult as TaskResult
+
+__all__ = ["OrbitBackend", "Task", "TaskContext", "TaskResult", "task"]

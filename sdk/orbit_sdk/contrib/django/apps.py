@@ -1,13 +1,12 @@
 """The Django app: the outbox's table, its admin page, the system checks and the management commands."""
 
-from contextlib import suppress
 from typing import Any
 
 from django.apps import AppConfig, apps
-from django.core.exceptions import ImproperlyConfigured
 from django.db.models import Model
 
 from orbit_sdk.contrib.django.server.secret_settings import hide_secret_settings
+from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 from orbit_sdk.credentials import Credentials, register_project
 from orbit_sdk.internals.django import admin_sites, check_django
 from orbit_sdk.lazy import PROJECT_PARTS
@@ -27,10 +26,7 @@ class OrbitConfig(AppConfig):
         register_project(_main_credentials)  # The SDK then finds the project's credentials by default.
         # A project's tests may run its tasks on Django's own backends. Make those backends accept Orbit's options,
         # before any task is defined.
-        with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
-            from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
-
-            patch_test_backends()
+        patch_test_backends()
 
     def import_models(self) -> None:
         super().import_models()

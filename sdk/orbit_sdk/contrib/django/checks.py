@@ -21,7 +21,6 @@ from urllib.parse import unquote
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
-from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 from django.urls import get_script_prefix, is_valid_path
 
@@ -54,12 +53,8 @@ register(check_unread_outboxes, Tags.database)
 def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     """Check the options of every OrbitBackend, and those of its tasks."""
     for backend in _backends():
-        from orbit_sdk.contrib.django.compat import package
         from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 
-        if package == "django_tasks" and not apps.is_installed(package):
-            # Django runs a backend's own checks. The backport does so only if it is an installed app.
-            yield from backend.check()
         if any(setting_errors(backend.options)):
             continue  # The backend's own check reports these. No task's options can be read until they are fixed.
         project = ProjectTasks(backend.alias)
@@ -94,10 +89,6 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield Warning(f"{untested}.", hint=ADVICE, id="orbit_sdk.W040")
     # Each module of `internals` lists the private names that Orbit uses of one library.
     names = [*python.WORKER_NAMES, *python.FORK_NAMES, *django.NAMES, *asgiref.NAMES, *optional.names_in_use()]
-    with suppress(ImproperlyConfigured):  # A project that only uses the outbox needs no tasks library.
-        from orbit_sdk.contrib.django.compat import package
-
-        names += django.task_names(package)
     for problem in problems_in(names):
         yield Warning(f"{problem}, which Orbit needs to work safely.", hint=ADVICE, id="orbit_sdk.W041")
 

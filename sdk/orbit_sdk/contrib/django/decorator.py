@@ -3,8 +3,10 @@
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
 
+from django.tasks.backends.base import BaseTaskBackend
+
 from orbit_sdk.contrib.django import compat
-from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask
 from orbit_sdk.tasks.options import DefinitionOptions
 
@@ -120,7 +122,7 @@ def task(
     return define if function is None else define(function)
 
 
-def _task_class(backend: DjangoBackend) -> Callable[..., DjangoTask]:
+def _task_class(backend: BaseTaskBackend) -> Callable[..., DjangoTask]:
     """Return the class for the backend's tasks. Django's backends for tests get OrbitTask, so that they take options.
 
     Any other backend keeps its own class, which refuses the options that it would not honour.

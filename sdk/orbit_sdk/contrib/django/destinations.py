@@ -16,6 +16,7 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
+from django.tasks import task_backends
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
@@ -67,10 +68,6 @@ class SendsToOrbit(ABC):
 
 def orbit_backends() -> dict[str, SendsToOrbit]:
     """Return the project's OrbitBackends by alias, with the main one first."""
-    if not getattr(settings, "TASKS", None):
-        return {}  # A project that only uses the outbox needs no tasks library.
-    from orbit_sdk.contrib.django.compat import task_backends
-
     # "default" comes first, and the others keep their order.
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
     backends: dict[str, object] = {alias: task_backends[alias] for alias in aliases}

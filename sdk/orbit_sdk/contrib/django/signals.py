@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 from django.db import DatabaseError, connections, transaction
 from django.dispatch import Signal
+from django.tasks import signals
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.internals.django import count_receivers
@@ -14,7 +15,7 @@ from orbit_sdk.internals.django import count_receivers
 def send(name: str, sender: type, task_result: compat.TaskResult) -> None:
     """Send `task_enqueued`, `task_started` or `task_finished`. Django logs the exceptions of receivers.
 
-    On Django 6, packages that import the backport `django_tasks` receive its signal of the same name.
+    Packages that import the backport `django_tasks` receive its signal of the same name.
     """
     for signal in _signals(name):
         _send_robust(signal, sender, task_result)
@@ -27,10 +28,9 @@ def has_receivers(name: str) -> bool:
 
 def _signals(name: str) -> Iterator[Signal]:
     """Yield the signal with this name, and the backport's too if the project has imported both libraries."""
-    # `compat` has the signals of the package in use, `compat.package`: `django.tasks` or its backport.
-    yield getattr(compat, name)
+    yield getattr(signals, name)
     backport_signals = sys.modules.get(f"{compat.BACKPORT}.signals")
-    if compat.package != compat.BACKPORT and backport_signals is not None:
+    if backport_signals is not None:
         yield getattr(backport_signals, name)
 
 

@@ -1,7 +1,7 @@
 """The types of a Django task, its result and its context, for annotations.
 
-Django's classes have no types, and django-stubs and django-tasks give them different type parameters. A type checker
-therefore sees subclasses that declare Django's members again, and that need neither package. Import this module only
+Django's classes have no types, and a project may not have django-stubs. A type checker
+therefore sees subclasses that declare Django's members again. Import this module only
 under TYPE_CHECKING: at run time, `orbit_sdk.contrib.django` exports the real classes under these names.
 """
 

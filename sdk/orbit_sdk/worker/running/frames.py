@@ -49,5 +49,4 @@ def _clear(frame: FrameType) -> bool:
         frame.clear()
     except RuntimeError:  # It is still running.
         return False
-    frame.f_locals  # noqa: B018 (before Python 3.13, this empties the copy that an error report has made)
     return True

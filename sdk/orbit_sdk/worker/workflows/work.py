@@ -36,7 +36,7 @@ async def aperform(action: Future[Any] | Call) -> Any:
     if isinstance(action, Future):
         return await _acknowledged(action)
     if action.blocks:
-        # Let the other branches start. On Python 3.14, awaiting a thread that has already finished does not yield.
+        # Let the other branches start. Awaiting a thread that has already finished does not yield.
         await asyncio.sleep(0)
         return await asyncio.to_thread(action.function, *action.args)
     result = action.function(*action.args, **action.kwargs)

@@ -1,16 +1,14 @@
 """The cases, for unittest. They run in a process of their own, while `manage.py orbit` works in another."""
 
 import os
-from importlib import import_module
 
 import django
+from django import tasks as api  # noqa: F401
 from django.apps import apps
-from django.conf import settings
+from django.tasks import exceptions  # noqa: F401
 
 django.setup()
 
-api = import_module(settings.TASKS_PACKAGE)
-exceptions = import_module(f"{settings.TASKS_PACKAGE}.exceptions")
 InvalidTask = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError
 _timed_out = []
 

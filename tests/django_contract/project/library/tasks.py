@@ -2,22 +2,19 @@
 
 import asyncio
 from collections import deque
-from importlib import import_module
 from types import MappingProxyType
 
 import django_tasks
 import django_tasks.signals
-from django.conf import settings
 from django.db import connection
 from django.dispatch import receiver
+from django.tasks import signals, task
 
 from library.models import Note
 from orbit_sdk import Fail, Retry, Unknown
 from orbit_sdk.contrib.django import task as orbit_task
 from orbit_sdk.limits import RESULT_BYTES_MAX
 
-task = import_module(settings.TASKS_PACKAGE).task
-signals = import_module(f"{settings.TASKS_PACKAGE}.signals")
 ALL_SIGNALS = [signals.task_enqueued, signals.task_started, signals.task_finished]
 VALUES = {
     "keys": {1: "ok", None: 2, 1.5: 3, b"raw": 4},

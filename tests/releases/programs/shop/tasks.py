@@ -1,6 +1,6 @@
 """The project's tasks."""
 
-from django_tasks import task
+from django.tasks import task
 
 
 @task(queue_name="work", priority=50, retry=3)

@@ -2,7 +2,6 @@
 memory."""
 
 import asyncio
-import importlib
 import logging
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -14,12 +13,13 @@ from django.core.checks import Error, Warning, run_checks
 from django.core.management import call_command
 from django.core.management.base import CommandError
 from django.db import connection, transaction
+from django.tasks.exceptions import TaskResultMismatch
+from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import override_settings
 
 from orbit_sdk import ApiError, InvalidRequest, Policy, SubmitTask, TaskState, WaitTimeout
-from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, package, task_backends
+from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -34,8 +34,6 @@ from tests.support.in_turn import in_turn
 from tests.support.sdk.backend import fresh_tasks, sent, settings_of
 
 pytestmark = pytest.mark.django_db
-
-TaskResultMismatch = importlib.import_module(f"{package}.exceptions").TaskResultMismatch
 
 
 @pytest.fixture
@@ -186,7 +184,7 @@ def test_run_after_defers(orbit: InMemoryOrbit, tasks: Any) -> None:
 
 
 def test_a_local_function_is_no_task(orbit: InMemoryOrbit) -> None:
-    task = importlib.import_module(package).task
+    from django.tasks import task
 
     def local() -> None: ...
 
@@ -361,7 +359,7 @@ def test_the_result_of_another_task_does_not_match(orbit: InMemoryOrbit, tasks: 
 
 
 def test_signals_are_sent(orbit: InMemoryOrbit, tasks: Any) -> None:
-    names = {compat.task_enqueued: "enqueued", compat.task_started: "started", compat.task_finished: "finished"}
+    names = {task_enqueued: "enqueued", task_started: "started", task_finished: "finished"}
     seen: list[str] = []
 
     def receive(signal: Any, task_result: Any, **kwargs: Any) -> None:
@@ -471,7 +469,7 @@ def test_an_app_writes_nothing_under_a_key_that_orbit_would_refuse(tasks: Any, k
 
 @pytest.mark.parametrize("name", ["immediate.ImmediateBackend", "dummy.DummyBackend"])
 def test_other_backends_take_our_options(name: str) -> None:
-    with override_settings(TASKS=settings_of(f"{package}.backends.{name}")):
+    with override_settings(TASKS=settings_of(f"django.tasks.backends.{name}")):
         result = fresh_tasks().charge.using(key="order-1").enqueue(4711)
 
     assert result.args == [4711]

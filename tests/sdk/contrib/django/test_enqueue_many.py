@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
+from django.tasks.signals import task_enqueued
 from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from orbit_sdk import App, Config, InvalidRequest, OrbitError, QueueFull
-from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
@@ -110,9 +110,9 @@ def test_task_enqueued_is_sent_for_each_result(orbit: InMemoryOrbit) -> None:
     def receiver(task_result: Any, **_: Any) -> None:
         seen.append(task_result.id)
 
-    compat.task_enqueued.connect(receiver)  # a weak reference
+    task_enqueued.connect(receiver)  # a weak reference
     results = fresh_tasks().add.enqueue_many([((1,), {}), ((2,), {})])
-    compat.task_enqueued.disconnect(receiver)
+    task_enqueued.disconnect(receiver)
 
     assert seen == [result.id for result in results]
 

@@ -7,7 +7,8 @@ from pathlib import Path
 from asgiref.sync import sync_to_async
 from django.db import connections, transaction
 from orbit_sdk import App
-from orbit_sdk.contrib.django import compat, task
+from django.tasks import signals
+from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.atomic import holds, statements
 
 statements.LOCK_WAIT_SECONDS = 1
@@ -75,6 +76,5 @@ def escape(name):
     asyncio.run(sync_to_async(insert)())
 
 
-signals = __import__(f"{compat.package}.signals", fromlist=["task_started"])
 signals.task_started.connect(lambda task_result, **_: reach(task_result.args[0], "before"), weak=False)
 signals.task_finished.connect(lambda task_result, **_: reach(task_result.args[0], "finished"), weak=False)

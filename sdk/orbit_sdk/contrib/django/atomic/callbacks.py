@@ -22,6 +22,7 @@ from typing import Any
 from django.db import Error as DatabaseError
 from django.db import router
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.tasks import Task
 from django.utils import timezone
 
 from orbit_sdk.app.canvas import Flow
@@ -205,10 +206,6 @@ def _is_outbox_task(candidate: Any) -> bool:
         keeps_backend = candidate.keywords is not None and "backend" not in candidate.keywords
         return keeps_backend and _is_outbox_task(candidate.callee.owner)
     backends = orbit_backends()
-    if not backends:
-        return False
-    from orbit_sdk.contrib.django.compat import Task  # A project that only uses the outbox needs no tasks library.
-
     return (
         issubclass(type(candidate), Task) and candidate.backend in backends and backends[candidate.backend].uses_outbox
     )

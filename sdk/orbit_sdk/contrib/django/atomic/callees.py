@@ -9,23 +9,21 @@ unknown.
 import builtins
 import dis
 import inspect
-import types
 from collections import ChainMap
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, LazyImportType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 UNKNOWN = object()  # a value that only running the function would give
 _NULL = object()  # the NULL that the interpreter pushes next to a callee
-_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
 # These are names of instructions. Those in _LOADS and _COMPUTING are prefixes.
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST")
 _CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
 _COMPUTING = (*_CONSTANTS, "BUILD_", "BINARY_", "FORMAT_", "CONVERT_", "LIST_", "DICT_", "CALL_INTR")
-_WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "PRECALL", "POP_TOP")  # They push nothing.
+_WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "POP_TOP")  # They push nothing.
 
 
 class Attribute(NamedTuple):
@@ -117,14 +115,14 @@ def value_of(found: object) -> object:
     value = inspect.getattr_static(found.owner, found.name, UNKNOWN)
     # After `lazy import a.b`, the module `a` has no entry for `b`, so only `getattr` finds that submodule. `getattr`
     # runs nothing but the import, as long as the module has no `__getattr__`.
-    if _LAZY_IMPORT and value is UNKNOWN and type(found.owner) is ModuleType and "__getattr__" not in vars(found.owner):
+    if value is UNKNOWN and type(found.owner) is ModuleType and "__getattr__" not in vars(found.owner):
         return _loaded(partial(getattr, found.owner, found.name))
     return _imported(value)
 
 
 def _imported(value: Any) -> object:
     """Until its first use, a `lazy import` is a placeholder. Resolve that, and return other values unchanged."""
-    return _loaded(value.resolve) if type(value) is _LAZY_IMPORT else value
+    return _loaded(value.resolve) if type(value) is LazyImportType else value
 
 
 def _loaded(load: Callable[[], object]) -> object:

@@ -71,7 +71,7 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
         # one under WSGI: given the other kind, Django reads all of it into memory.
         download = _AsyncDownload(source) if isinstance(request, ASGIRequest) else _SyncDownload(source)
         if isinstance(download, _AsyncDownload):
-            # This header turns GZipMiddleware off. In Django 5.2, it would compress each chunk of an async stream
+            # This header turns GZipMiddleware off. On Django 6.0, it can compress each chunk of an async stream
             # separately, and browsers keep only the first.
             headers["Content-Encoding"] = "identity"
         response = StreamingHttpResponse(download, status=source.status_code, headers=headers)

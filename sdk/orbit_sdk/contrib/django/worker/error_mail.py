@@ -15,9 +15,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 from django.conf import settings
+from django.tasks.backends.base import BaseTaskBackend
 from django.utils.log import AdminEmailHandler
 
-from orbit_sdk.contrib.django.compat import BACKPORT, DjangoBackend, TaskResultStatus
+from orbit_sdk.contrib.django.compat import BACKPORT, TaskResultStatus
 from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.states import TaskState
@@ -26,7 +27,7 @@ _LOGGERS = ("django.tasks", BACKPORT)  # the tasks' loggers: that of Django, and
 _muted_handlers: ContextVar[tuple[logging.Handler, ...]] = ContextVar("orbit_muted_mail_handlers", default=())
 
 
-def without_error_mail(backend: DjangoBackend, result: OrbitTaskResult) -> AbstractContextManager[None]:
+def without_error_mail(backend: BaseTaskBackend, result: OrbitTaskResult) -> AbstractContextManager[None]:
     """Return the context in which to send a signal about `result`. It mutes the mail for a failed attempt."""
     if result.status != TaskResultStatus.FAILED or not isinstance(backend, SendsToOrbit):
         return nullcontext()

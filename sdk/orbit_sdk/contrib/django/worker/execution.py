@@ -22,11 +22,12 @@ from functools import partial
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction
+from django.tasks.backends.base import BaseTaskBackend
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
 from orbit_sdk.contrib.django import compat, signals
-from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask, TaskResultStatus, task_backends
+from orbit_sdk.contrib.django.compat import DjangoTask, TaskResultStatus, task_backends
 from orbit_sdk.contrib.django.defining import tenant_activation
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
@@ -126,7 +127,7 @@ def _enter_attempt(
         yield
 
 
-def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
+def configuration_errors(backend: BaseTaskBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
     """Yield the errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are keyed by module path."""
     try:
         _middleware_of(backend)
@@ -145,7 +146,7 @@ def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]
             owners.setdefault(name, path)
 
 
-def _middleware_of(backend: DjangoBackend) -> list[Middleware]:
+def _middleware_of(backend: BaseTaskBackend) -> list[Middleware]:
     return load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
 
 
@@ -182,7 +183,7 @@ def _result_of_attempt(task: DjangoTask, alias: str, ctx: Context, payload: Any)
 def run_attempt(
     task: DjangoTask,
     options: TaskOptions,
-    backend: DjangoBackend,
+    backend: BaseTaskBackend,
     result: OrbitTaskResult,
     ctx: Context,
     middleware: list[Middleware] | None = None,
@@ -261,7 +262,7 @@ def _copy(value: Any) -> Any:
 def _call_task(
     task: DjangoTask,
     options: TaskOptions,
-    backend: DjangoBackend,
+    backend: BaseTaskBackend,
     middleware: list[Middleware],
     result: OrbitTaskResult,
     ctx: Context,
@@ -326,13 +327,13 @@ async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
         raise
 
 
-def _with_tenant(backend: DjangoBackend, result: OrbitTaskResult, ctx: Context) -> AbstractContextManager[None]:
+def _with_tenant(backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context) -> AbstractContextManager[None]:
     """Return a context manager that activates the task's tenant outside its middleware."""
     context = OrbitTaskContext(task_result=result, _context=ctx)
     return tenant_activation.activated(backend.options, context.tenant, context)
 
 
-def _send_signal(name: str, backend: DjangoBackend, result: OrbitTaskResult, ctx: Context) -> None:
+def _send_signal(name: str, backend: BaseTaskBackend, result: OrbitTaskResult, ctx: Context) -> None:
     """Send the Django signal with this name. An error in a receiver is logged, and does not affect the task."""
     try:
         tenant = _with_tenant(backend, result, ctx) if signals.has_receivers(name) else nullcontext()

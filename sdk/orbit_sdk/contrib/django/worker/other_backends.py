@@ -1,43 +1,38 @@
 """Lets a project's tests run tasks with Orbit's options on Django's own backends.
 
 Django's ImmediateBackend and DummyBackend know neither those options nor typed arguments, such as dates and
-dataclasses. `patch_test_backends` therefore replaces their task class and their `enqueue`. `package` is the name of the
-tasks framework in use: `django.tasks`, or its backport for older versions of Django.
+dataclasses. `patch_test_backends` therefore replaces their task class and their `enqueue`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from functools import partialmethod
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult, package
+from django.tasks.backends import immediate
+from django.tasks.backends.dummy import DummyBackend
+from django.tasks.backends.immediate import ImmediateBackend
+
+from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
 from orbit_sdk.contrib.django.defining.arguments import encoded, restore_arguments, types_of
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.contrib.django.defining.task import OrbitTask
-from orbit_sdk.internals.checking import expect
-from orbit_sdk.internals.django import convert_return_values, task_names
+from orbit_sdk.internals.django import check_django, convert_return_values
 from orbit_sdk.worker.outcomes import Fail
-
-if TYPE_CHECKING:
-    from django.tasks.backends.dummy import DummyBackend
-    from django.tasks.backends.immediate import ImmediateBackend
 
 _immediate_task: ContextVar[DjangoTask | None] = ContextVar("orbit_immediate_task", default=None)
 
 
 def patch_test_backends() -> None:
     """Make Django's ImmediateBackend and DummyBackend accept Orbit's options, and the first provide its context."""
-    for module, name in (("immediate", "ImmediateBackend"), ("dummy", "DummyBackend")):
-        getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask
-    immediate: Any = import_module(f"{package}.backends.immediate")
-    if immediate.ImmediateBackend.enqueue is _enqueue_immediately:
+    if ImmediateBackend.task_class is OrbitTask:
         return  # An earlier call has patched the backends.
-    expect(task_names(package))  # logs a warning if Django lacks the private names that the patches use
-    immediate.ImmediateBackend.enqueue = _enqueue_immediately
+    check_django()
     convert_return_values(immediate, _converted)  # Django now calls `_converted` in place of its `normalize_json`.
-    dummy = import_module(f"{package}.backends.dummy").DummyBackend
-    dummy.enqueue = partialmethod(_enqueue_in_dummy, dummy.enqueue)
+    enqueue_in_dummy = partialmethod(_enqueue_in_dummy, DummyBackend.enqueue)
+    for backend, enqueue in ((ImmediateBackend, _enqueue_immediately), (DummyBackend, enqueue_in_dummy)):
+        backend.task_class = OrbitTask
+        backend.enqueue = enqueue  # type: ignore[method-assign, assignment]
 
 
 def _enqueue_immediately(

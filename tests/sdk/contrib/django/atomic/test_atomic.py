@@ -24,7 +24,7 @@ from orbit_sdk.testing import orbit_in_memory, run_handler
 from tests.support.sdk.backend import settings_of
 
 pytestmark = pytest.mark.django_db
-IMMEDIATE = f"{compat.package}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 NO_ARGUMENTS = {"args": [], "kwargs": {}}
 TASK_ID = "a" * 32
 

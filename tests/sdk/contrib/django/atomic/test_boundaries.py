@@ -22,7 +22,7 @@ from django.db.utils import ConnectionHandler
 from django.utils import timezone
 
 from orbit_sdk import App, Config, chain
-from orbit_sdk.contrib.django import compat, task
+from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import CompletionRecord, OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.each_engine]
 @pytest.fixture(autouse=True)
 def orbit(settings, monkeypatch):
     monkeypatch.setattr(OrbitBackend, "known_tasks", {})
-    settings.TASKS = settings_of() | {"now": {"BACKEND": f"{compat.package}.backends.immediate.ImmediateBackend"}}
+    settings.TASKS = settings_of() | {"now": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
     with orbit_in_memory() as orbit:
         yield orbit
 

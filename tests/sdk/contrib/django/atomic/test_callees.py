@@ -1,7 +1,6 @@
 """Every supported Python finds the same calls in a callback, although each compiles it to other instructions."""
 
 import runpy
-import sys
 
 import pytest
 
@@ -42,7 +41,6 @@ def test_assignments_branches_and_loops_make_the_calls_unknown(callees_of, body)
     assert callees_of(f"def callback():\n {body}") is None
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")
 @pytest.mark.parametrize(
     ("source", "expected"),
     [

@@ -10,7 +10,7 @@ from django.contrib.auth.models import Group
 from django.db import transaction
 
 from orbit_sdk import App, Fail, OrbitClient, SubmitTask
-from orbit_sdk.contrib.django import compat, task
+from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import CompletionRecord
 from orbit_sdk.errors import PermissionDenied, QueueFull
@@ -181,7 +181,7 @@ def test_a_savepoint_and_a_pool_are_part_of_the_work():
 
 @pytest.mark.parametrize(("then", "count"), [("returns", 1), ("raises", 0)])
 def test_the_immediate_backend_follows_the_same_rule(orbit, settings, then, count):
-    settings.TASKS = settings_of(f"{compat.package}.backends.immediate.ImmediateBackend")
+    settings.TASKS = settings_of("django.tasks.backends.immediate.ImmediateBackend")
 
     as_task().enqueue(then)
 

@@ -7,13 +7,13 @@ from django.contrib.auth.models import Group
 from django.db import transaction
 
 from orbit_sdk import App, Config
-from orbit_sdk.contrib.django import compat, task
+from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.testing import orbit_in_memory, run_handler
 from tests.support.sdk.backend import settings_of
 
 pytestmark = pytest.mark.django_db
-IMMEDIATE = f"{compat.package}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 REFUSAL = "cannot be used inside transaction.atomic()"
 
 

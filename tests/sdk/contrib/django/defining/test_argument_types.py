@@ -19,7 +19,6 @@ from django.utils.translation import gettext_lazy
 from orbit_sdk import App, Config, Done, InvalidRequest, SubmitTask, Unknown, chain, chord
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.compat import package
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import settings_of
@@ -231,7 +230,7 @@ def test_flows_pass_the_types_on(orbit):
 
 
 def test_the_immediate_backend_keeps_the_types(settings):
-    settings.TASKS = {"default": {"BACKEND": f"{package}.backends.immediate.ImmediateBackend"}}
+    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
     SEEN.append(task(echo))
 
     assert task(echo).enqueue(ORDER).return_value == ORDER
@@ -239,7 +238,7 @@ def test_the_immediate_backend_keeps_the_types(settings):
 
 
 def test_the_dummy_backend_keeps_the_types(settings, monkeypatch):
-    settings.TASKS = {"default": {"BACKEND": f"{package}.backends.dummy.DummyBackend"}}
+    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}
     defined = task(echo)
     monkeypatch.setitem(globals(), "echo", defined)  # Django 6.1 copies a task by importing it.
 

@@ -12,7 +12,7 @@ from django.test import override_settings
 from orbit_sdk import App, Config, ConfigError, Debounce, Schedule
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.compat import InvalidTaskError, package
+from orbit_sdk.contrib.django.compat import InvalidTaskError
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import settings_of
 
@@ -147,6 +147,6 @@ def test_mistakes_in_declared_schedules_are_reported():
 
 
 def test_djangos_dummy_backend_ignores_schedules(orbit):
-    with override_settings(TASKS={"default": {"BACKEND": f"{package}.backends.dummy.DummyBackend"}}):
+    with override_settings(TASKS={"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}):
         task(report).set_schedule("a", HOUR, args=[1])
     assert Tasks(orbit, None).runs_after(1) == []

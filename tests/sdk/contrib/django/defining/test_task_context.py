@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from django.contrib.auth.models import Group
 from django.db import transaction
+from django.tasks.signals import task_finished
 from django.test import override_settings
 
 from orbit_sdk import App, Config, ConfigError, Fail, FailedPrecondition, Retry, RetryPolicy, SubmitTask, Unknown
@@ -20,7 +21,7 @@ from orbit_sdk.testing import orbit_in_memory
 
 pytestmark = pytest.mark.django_db
 ORBIT = "orbit_sdk.contrib.django.OrbitBackend"
-IMMEDIATE = f"{compat.package}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 app = App(Config(default_queue="plain"))
 defined = {}
 seen = []
@@ -75,12 +76,12 @@ def project(backend=ORBIT, middleware=("record",)):
         result.refresh()
         return result
 
-    compat.task_finished.connect(receive)
+    task_finished.connect(receive)
     try:
         with orbit_in_memory() as orbit, override_settings(TASKS=tasks):
             yield SimpleNamespace(orbit=orbit, run=run, finished=finished)
     finally:
-        compat.task_finished.disconnect(receive)
+        task_finished.disconnect(receive)
         OrbitBackend.known_tasks.clear()
         OrbitBackend.known_tasks.update(known)
 

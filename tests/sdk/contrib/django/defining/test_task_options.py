@@ -3,17 +3,17 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from importlib import import_module
 
 import pytest
 from django.core.checks import run_checks
+from django.tasks import task as django_task
 from django.test import override_settings
 
 from orbit_sdk import App, Config, Debounce, RetryPolicy
 from orbit_sdk.app import chain
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, package, task_backends
+from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, task_backends
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.errors import ConfigError
@@ -226,7 +226,6 @@ def test_an_unknown_option_is_refused_with_the_valid_ones(kind):
 
 
 def test_the_decorator_of_django_takes_the_options_too():
-    django_task = import_module(package).task
 
     assert options_of(django_task(timeout=5)(purge)).timeout == timedelta(seconds=5)
     with pytest.raises(TypeError, match="'time_limit'. Valid options are .*timeout"):
@@ -305,7 +304,7 @@ def test_the_full_name_wins_over_patterns_and_a_longer_pattern_over_a_shorter_on
 def test_the_settings_apply_to_tasks_that_are_defined_without_orbit(orbit):
     with configured(TASK_OPTIONS={"*.purge": {"retry": 4}}):
         plain = Task(func=purge, priority=0, backend="default", queue_name="default", run_after=None)
-        decorated = import_module(package).task(purge)
+        decorated = django_task(purge)
         results = [task_backends["default"].enqueue(one, (), {}) for one in (plain, decorated)]
 
         assert [orbit.get_task(sent(orbit, result)).retry["max_attempts"] for result in results] == [4, 4]

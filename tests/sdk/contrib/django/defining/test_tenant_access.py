@@ -8,9 +8,10 @@ from unittest.mock import patch
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
+from django.tasks.signals import task_finished, task_started
 
 from orbit_sdk import App, Config, Done, Fail, NotDone, Unknown
-from orbit_sdk.contrib.django import OrbitBackend, compat, task
+from orbit_sdk.contrib.django import OrbitBackend, task
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.shared.messages import NO_SUCH_TASK
@@ -169,10 +170,10 @@ def see_arguments(*args):
 
 @pytest.fixture
 def receivers():
-    for signal in (compat.task_started, compat.task_finished):
+    for signal in (task_started, task_finished):
         signal.connect(see)
     yield
-    for signal in (compat.task_started, compat.task_finished):
+    for signal in (task_started, task_finished):
         signal.disconnect(see)
 
 

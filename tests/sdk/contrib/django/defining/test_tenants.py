@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from orbit_sdk import ConfigError, Debounce, Done, Fail, Unknown
 from orbit_sdk.contrib.django import OrbitBackend, task
-from orbit_sdk.contrib.django.compat import InvalidTaskError, package
+from orbit_sdk.contrib.django.compat import InvalidTaskError
 from tests.support.sdk.backend import orbit as orbit
 from tests.support.sdk.backend import settings_of
 from tests.support.sdk.tenants import OPTIONS, current_tenant, use_tenant
@@ -332,7 +332,7 @@ def test_the_callbacks_of_an_atomic_task_enqueue_for_its_tenant(orbit, task_that
 
 
 def test_the_immediate_backend_gives_tasks_and_children_their_tenant(settings, task_that):
-    settings.TASKS = settings_of(f"{package}.backends.immediate.ImmediateBackend", **OPTIONS)
+    settings.TASKS = settings_of("django.tasks.backends.immediate.ImmediateBackend", **OPTIONS)
     recording = task(record)
 
     for_each_tenant(task_that(lambda context: context.publish(recording, [7])).enqueue)

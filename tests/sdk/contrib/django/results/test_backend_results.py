@@ -6,6 +6,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from django.tasks.signals import task_enqueued
 from django.test import override_settings
 from django.utils import timezone
 
@@ -169,11 +170,11 @@ def test_a_failing_receiver_does_not_fail_the_enqueue(orbit: InMemoryOrbit, task
     def broken(**kwargs: Any) -> None:
         raise RuntimeError("in a receiver")
 
-    compat.task_enqueued.connect(broken)
+    task_enqueued.connect(broken)
     try:
         result = task.enqueue(0, "done")
     finally:
-        compat.task_enqueued.disconnect(broken)
+        task_enqueued.disconnect(broken)
     run_attempts(orbit, result, 1)
 
     assert result.return_value == "done"

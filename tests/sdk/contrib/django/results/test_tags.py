@@ -2,7 +2,6 @@
 
 from datetime import timedelta
 
-import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
@@ -92,7 +91,7 @@ def test_a_call_is_found_before_and_after_it_runs(orbit, packing, settings, has_
 
 
 def test_using_adds_to_the_settings_also_under_the_immediate_backend(settings):
-    immediate = f"{'django.tasks' if django.VERSION >= (6,) else 'django_tasks'}.backends.immediate.ImmediateBackend"
+    immediate = "django.tasks.backends.immediate.ImmediateBackend"
     settings.TASKS = settings_of(immediate, DEFAULTS={"tags": "shop"})
 
     assert task(pack, takes_context=True).using(tags="a").enqueue(1).return_value == [["shop", "a"]] * 2

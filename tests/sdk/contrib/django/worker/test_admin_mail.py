@@ -12,7 +12,6 @@ from types import SimpleNamespace
 from unittest import mock
 from urllib.parse import urlencode
 
-import django
 import httpx2
 import pytest
 from django.core import mail
@@ -24,7 +23,7 @@ from django.utils.log import AdminEmailHandler
 
 from orbit_sdk import OrbitClient, SubmitTask
 from orbit_sdk.client.answers import any_object
-from orbit_sdk.contrib.django import compat, outbox
+from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.worker import admin_mail
@@ -58,10 +57,10 @@ from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import Tenant
 
-IMMEDIATE = f"{compat.package}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 INTERNAL = "http://127.0.0.1:8470"
 PROXIED = {"ALLOWED_HOSTS": [".example.com", "orbit.example.com"], "SETTINGS": {"ORBIT_TRUSTED_PROXIES": "127.0.0.1"}}
-ADMINS = ["ana@example.com"] if django.VERSION >= (6,) else [("Ana", "ana@example.com")]
+ADMINS = ["ana@example.com"]
 
 
 def client_of(tenant: Tenant) -> OrbitClient:
@@ -208,7 +207,7 @@ def test_an_invalid_claim_is_refused(tenant: Tenant, body, field: str):
 
 @pytest.mark.parametrize(
     ("backend", "configured", "count"),
-    [(BACKEND, None, 0), (BACKEND, "", 1), (BACKEND, "django", 1), (BACKEND, compat.package, 3), (IMMEDIATE, None, 1)],
+    [(BACKEND, None, 0), (BACKEND, "", 1), (BACKEND, "django", 1), (BACKEND, "django.tasks", 3), (IMMEDIATE, None, 1)],
 )
 def test_the_projects_logging_decides_which_failed_attempts_django_mails(
     db, settings, monkeypatch, caplog, request, backend: str, configured: str | None, count: int
@@ -219,7 +218,7 @@ def test_the_projects_logging_decides_which_failed_attempts_django_mails(
         return handler
 
     parent = logging.getLogger("django")
-    monkeypatch.setattr(logging.getLogger(compat.package), "parent", parent)
+    monkeypatch.setattr(logging.getLogger("django.tasks"), "parent", parent)
     monkeypatch.setattr(parent, "propagate", True)
     monkeypatch.setattr(parent, "handlers", [] if configured else [mail_handler()])  # Django's default
     # Overriding the real settings would make Django 6.1 configure the logging of this process again.
@@ -257,8 +256,6 @@ def test_all_failures_give_one_mail_whose_link_opens_with_the_projects_login(dat
         with (tmp_path / "settings.py").open("a") as file:
             file.write(f"ADMINS = {ADMINS}\nEMAIL_HOST = '127.0.0.1'\nEMAIL_PORT = {server.port}\n")
             file.write(f"CSRF_TRUSTED_ORIGINS = [{shop!r}]\n")
-            # The backport's records reach Django's mail handler, as those of Django 6 do.
-            file.write("import logging\nlogging.getLogger('django_tasks').parent = logging.getLogger('django')\n")
         (tmp_path / "jobs/tasks.py").write_text(FAILING_TASKS)
         web, service = project.web(), project.start("service")
         stack.callback(service.process.wait)

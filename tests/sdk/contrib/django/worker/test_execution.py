@@ -4,9 +4,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from django.tasks.signals import task_finished
 from django.test import override_settings
 
-from orbit_sdk.contrib.django import compat, task
+from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired
 from orbit_sdk.contrib.django.worker.execution import handler_for
@@ -57,7 +58,7 @@ def finished_signal(orbit: InMemoryOrbit, function: Any, reason: str) -> Any:
 
     handlers = Handlers()
     handlers.add(handle, name=defined.module_path, version="v1")
-    compat.task_finished.connect(receive)  # The reference is weak and ends with this call.
+    task_finished.connect(receive)  # The reference is weak and ends with this call.
     defined.enqueue()
     Relay(orbit).run_once()
     orbit.run_pending(handlers, limit=1)

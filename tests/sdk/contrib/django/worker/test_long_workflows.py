@@ -93,7 +93,7 @@ def test_in_memory(tasks, tmp_path):
 
 def test_the_immediate_backend_converts_values_and_retries_nothing(tasks, settings):
     patch_test_backends()
-    settings.TASKS = {"default": {"BACKEND": f"{compat.package}.backends.immediate.ImmediateBackend"}}
+    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
 
     assert tasks.returns_values.enqueue().return_value == OUTCOMES["returns_values"]
     assert tasks.three_flaky_steps.enqueue().errors[-1].exception_class is OSError

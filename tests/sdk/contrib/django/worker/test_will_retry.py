@@ -1,10 +1,11 @@
 """`metadata["will_retry"]` says what Orbit then does. `tests/sdk/real/test_on_failure.py` has the server's jitter."""
 
 import pytest
+from django.tasks.signals import task_finished
 from django.test import override_settings
 
 from orbit_sdk import Retry, RetryPolicy
-from orbit_sdk.contrib.django import compat, task
+from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import settings_of
@@ -41,11 +42,11 @@ def forecasts(orbit):
     def receive(task_result, **kwargs):
         seen.append(task_result.metadata["will_retry"])
 
-    compat.task_finished.connect(receive)
+    task_finished.connect(receive)
     for seconds in (11, HOUR, 2 * HOUR, 0):
         orbit.run_pending()
         orbit.advance(seconds)
-    compat.task_finished.disconnect(receive)
+    task_finished.disconnect(receive)
     assert sum(event.type == "RETRY_SCHEDULED" for event in orbit.events().items) == sum(seen)
     return seen
 

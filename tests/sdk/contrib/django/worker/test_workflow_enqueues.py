@@ -7,17 +7,18 @@ from contextlib import contextmanager
 from datetime import timedelta
 
 import pytest
+from django.tasks.signals import task_started
 from django.utils import timezone
 
 from orbit_sdk import App, Config, Debounce, Fail, chain
-from orbit_sdk.contrib.django import compat, task
+from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.testing import orbit_in_memory
 from tests.support.sdk.backend import settings_of
 
 pytestmark = pytest.mark.django_db
-IMMEDIATE = f"{compat.package}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 sent = []
 defined = {}
 
@@ -231,12 +232,12 @@ def test_middleware_and_receivers_are_no_part_of_the_workflow(orbit, settings):
         if task_result.task.func is workflow:
             send.enqueue("receiver")
 
-    compat.task_started.connect(started)
+    task_started.connect(started)
     try:
         start(lambda context: (send.enqueue("own"), context.sleep("pause", 60)) and None)
         run(orbit)
     finally:
-        compat.task_started.disconnect(started)
+        task_started.disconnect(started)
     assert sorted(sent) == ["middleware", "middleware", "own", "receiver", "receiver"]
 
 

@@ -1,7 +1,6 @@
 import json
 from django.test import override_settings
 from jobs import tasks
-from orbit_sdk.contrib.django import compat
 from orbit_sdk.testing import orbit_in_memory
 
 
@@ -25,7 +24,6 @@ def without_worker():
             orbit.run_pending()
             orbit.advance(1)
         found = {"memory": values(results), "seen": sorted(tasks.seen)}
-    package = compat.TaskResult.__module__.rpartition(".")[0]
-    with override_settings(TASKS={"default": {"BACKEND": f"{package}.backends.immediate.ImmediateBackend"}}):
+    with override_settings(TASKS={"default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}):
         found["immediate"] = tasks.blocking.enqueue().status
     print(json.dumps(found))

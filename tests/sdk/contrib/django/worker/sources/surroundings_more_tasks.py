@@ -7,8 +7,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
+from django.tasks.signals import task_finished
 from orbit_sdk import App, Config
-from orbit_sdk.contrib.django import compat
 from orbit_sdk.worker.running import lingering
 
 lingering.RECEIVERS_SECONDS /= 3
@@ -31,7 +31,7 @@ def observe(task_result, **kwargs):
         Path(f"observed_{task_result.id}").touch()
 
 
-compat.task_finished.connect(observe)
+task_finished.connect(observe)
 
 
 @task(process=True)

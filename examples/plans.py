@@ -13,12 +13,11 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 from orbit_sdk import Context, OrbitClient, RevisionConflict, SubmitTask, TaskState, Worker
 
 SCENE_SECONDS = 25
-T = TypeVar("T")
 
 
 def main() -> None:
@@ -90,7 +89,7 @@ def say(line: str) -> None:
     print(line, flush=True)
 
 
-def until(look: Callable[[], T | None]) -> T:
+def until[T](look: Callable[[], T | None]) -> T:
     """Poll `look` until it returns a value. The alarm signal enforces the timeout."""
     while not (found := look()):
         time.sleep(0.1)

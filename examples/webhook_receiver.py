@@ -38,7 +38,7 @@ def is_genuine(secret: str, headers: Mapping[str, str], body: bytes) -> bool:
     try:
         message_id, timestamp = headers["webhook-id"], int(headers["webhook-timestamp"])
         signatures = headers["webhook-signature"].split()
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         return False
     if abs(time.time() - timestamp) > TOLERANCE_SECONDS:
         return False

@@ -99,7 +99,7 @@ class _Rows(Protocol[T]):  # a QuerySet: this module must not import Django
     def first(self) -> T | None: ...
 
 
-def first_or_not_found(rows: _Rows[T], message: str, *, field: str | None = None) -> T:
+def first_or_not_found[T](rows: _Rows[T], message: str, *, field: str | None = None) -> T:
     """The first row. Raises NotFound with `message`, and with a detail if `field` is given."""
     row = rows.first()
     if row is None:

@@ -24,7 +24,7 @@ class Versions(NamedTuple):
     app: str
 
     @classmethod
-    def parse(cls, reported: str | None) -> "Versions":
+    def parse(cls, reported: str | None) -> Versions:
         sdk, _mark, app = (reported or "").partition(APP_VERSION_MARK)
         return cls(sdk, app)
 

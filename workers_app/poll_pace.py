@@ -59,7 +59,7 @@ class PollPace:
         is_due, self._is_read_due = self._is_read_due, False
         return is_due or self.must_poll
 
-    def timer(self) -> "PollTimer":
+    def timer(self) -> PollTimer:
         self._timers.append(PollTimer())
         return self._timers[-1]
 

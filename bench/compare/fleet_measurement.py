@@ -43,7 +43,7 @@ class FleetMeasurement(Measurement):
         records.verify_no_repeats(records.read_starts(fleet.project.starts))
         return figures
 
-    def _fleet(self) -> "RunningFleet":
+    def _fleet(self) -> RunningFleet:
         if self.workload.fleet.load:
             return FleetWithArrivals(self)
         return SeparateServers(self) if self.workload.fleet.is_separate else RunningFleet(self)

@@ -88,7 +88,7 @@ def cpu_seconds(pid: int) -> float:
     """Return the user and system time of a process and its descendants, including those that have exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0.0
     own = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
     return own + sum(cpu_seconds(child) for child in _children(pid))
@@ -111,7 +111,7 @@ def memory_mib(pid: int) -> float:
     """Return the proportional set size of a process and its descendants, which counts shared pages once."""
     try:
         totals = Path(f"/proc/{pid}/smaps_rollup").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0.0
     own_kib = int(totals.partition("\nPss:")[2].split()[0])
     return own_kib / 1024 + sum(memory_mib(child) for child in _children(pid))

@@ -4,8 +4,6 @@ celery -A before worker --queues shop-orders,shop-mail --concurrency 4
 celery -A before beat
 """
 
-from __future__ import annotations
-
 from celery import Celery, chord, group
 from celery.schedules import crontab
 

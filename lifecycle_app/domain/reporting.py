@@ -5,7 +5,6 @@ The node resends a report until it is acknowledged, so each leaves a *receipt* b
 """
 
 from functools import partial
-from typing import TypeVar
 
 from lifecycle_app import evidence
 from lifecycle_app.domain import reports, transitions
@@ -23,8 +22,6 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.instants import to_datetime
-
-Row = TypeVar("Row", OperationIntent, LifecycleTask)
 
 # A report does not change an UNKNOWN intent, but suggests that the upstream did accept it, so it is kept as evidence.
 # It need not have an operation id, because the node may have got the gid from the upstream.
@@ -109,7 +106,9 @@ def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]
     return ids_in_use
 
 
-def _lock_by_gid(model: type[Row], namespace_id: str, gids: list[int]) -> dict[int, Row]:
+def _lock_by_gid[Row: (OperationIntent, LifecycleTask)](
+    model: type[Row], namespace_id: str, gids: list[int]
+) -> dict[int, Row]:
     rows = model.objects.select_for_update().order_by("gid")
     return {row.gid: row for batch in batches(gids) for row in rows.of_gids(namespace_id, batch)}
 

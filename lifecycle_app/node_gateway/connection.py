@@ -4,8 +4,6 @@ The transport passes received bytes to `feed`. The connection's own task, `run`,
 handles its events in turn. So the next frame is read only after the previous report was committed and acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ Any server can commit a command, so a thread polls for them twice a second, and 
 closes the connections that were replaced or have lost their credential.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict

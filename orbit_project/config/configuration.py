@@ -3,8 +3,6 @@
 Django is not imported here. The rest of the code reads `django.conf.settings.ORBIT` and never `os.environ`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import socket

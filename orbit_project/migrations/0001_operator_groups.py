@@ -3,8 +3,6 @@
 Permissions are made by Django after all migrations; those that a group needs are made here, under the same names.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import migrations

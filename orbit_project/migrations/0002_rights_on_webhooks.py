@@ -1,7 +1,5 @@
 """Gives the groups of existing installations the rights on webhooks."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """Lets operators submit, export and bulk-cancel tasks, and admins add tenants, queues and plans."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib import import_module
 

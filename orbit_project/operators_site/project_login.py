@@ -81,7 +81,7 @@ def _time_zone(login: logins.Login) -> tzinfo:
     """Returns the project's time zone, or UTC if this server does not know it. Pages name the zone in use."""
     try:
         return ZoneInfo(login.time_zone)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return UTC
 
 

@@ -34,8 +34,6 @@ If `outcome_unknown` is true, the request may have taken effect. Retry it with t
 never with a new key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 

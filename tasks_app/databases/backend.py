@@ -26,11 +26,11 @@ class Backend(ABC):
 
     @property
     @abstractmethod
-    def upkeep(self) -> "Upkeep": ...
+    def upkeep(self) -> Upkeep: ...
 
     @property
     @abstractmethod
-    def channel(self) -> "Channel | None":
+    def channel(self) -> Channel | None:
         """None if the engine has no notifications."""
 
     @property

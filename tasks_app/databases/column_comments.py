@@ -64,7 +64,7 @@ class AlterColumnComments(Operation):
         return "Alter column comments"
 
 
-def _set_comments(schema_editor: BaseDatabaseSchemaEditor, table: str, fields: "Sequence[Field[Any, Any]]") -> None:
+def _set_comments(schema_editor: BaseDatabaseSchemaEditor, table: str, fields: Sequence[Field[Any, Any]]) -> None:
     for field in fields:
         column = f"{schema_editor.quote_name(table)}.{schema_editor.quote_name(str(field.column))}"
         schema_editor.execute(f"COMMENT ON COLUMN {column} IS %s", [field.db_comment])

@@ -1,7 +1,7 @@
 """Steers a queryset to the right index. Django has no API for that."""
 
 from collections.abc import Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db.models import F, Func, Model, QuerySet, Value
 from django.db.models.sql.datastructures import BaseTable
@@ -10,10 +10,8 @@ from tasks_app.databases.backend import backend_of
 
 PRIMARY: Final = "PRIMARY"
 
-M = TypeVar("M", bound=Model)
 
-
-def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
+def using_index[M: Model](rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
     """Asks the server to read the model's table through `index`. With None, or on SQLite, nothing changes."""
     if index is None:
         return rows
@@ -25,7 +23,7 @@ def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
     return hinted
 
 
-def with_ids(model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
+def with_ids[M: Model](model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
     """Selects rows by primary key. Without the hint, InnoDB scans a table that its statistics describe as small."""
     return using_index(model._default_manager.filter(pk__in=ids), PRIMARY)
 
@@ -57,6 +55,6 @@ class _HintedTable(BaseTable):
         hint = backend_of(connection).dialect.force_unique_index(self.index)
         return sql + hint, params
 
-    def relabeled_clone(self, change_map: Any) -> "_HintedTable":
+    def relabeled_clone(self, change_map: Any) -> _HintedTable:
         """Keeps the hint when the queryset becomes a subquery."""
         return _HintedTable(self.table_name, change_map.get(self.table_alias, self.table_alias), self.index)

@@ -4,9 +4,8 @@ Nearly all of Orbit's values are NULL, integers, ids and names of states.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
-Parameters: TypeAlias = Sequence[object] | Mapping[str, object] | None
+type Parameters = Sequence[object] | Mapping[str, object] | None
 
 
 def with_plain_values(query: str, args: Parameters) -> tuple[str, Parameters]:

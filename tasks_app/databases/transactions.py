@@ -222,7 +222,7 @@ def seconds_left() -> float:
     return min(TRANSACTION_SECONDS_MAX, borrower.deadline - time.monotonic())
 
 
-def run_transaction(
+def run_transaction[T](
     fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None, within_seconds: float = TRANSACTION_SECONDS_MAX
 ) -> T:
     """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
@@ -288,12 +288,12 @@ def run_transaction(
     raise AssertionError("unreachable: the last try returns or raises")
 
 
-def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
+def run_idempotent_transaction[T](fn: Callable[[Tx], T]) -> T:
     """Like `run_transaction`, but runs `fn` again after an unknown commit. `fn` must detect its own committed work."""
     return run_transaction(fn, on_unknown=lambda: run_transaction(fn))
 
 
-def run_verified_transaction(
+def run_verified_transaction[T](
     fn: Callable[[Tx], T], *, on_unknown_commit: Callable[[T], T], within_seconds: float = TRANSACTION_SECONDS_MAX
 ) -> T:
     """Like `run_transaction`, for a caller that needs the result of `fn` to check an unknown commit.
@@ -314,7 +314,7 @@ def _is_lock_conflict(error: Exception, code: ErrorCode) -> bool:
     return code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES)
 
 
-def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str | None) -> T:
+def _resolve[T](on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str | None) -> T:
     if on_unknown is None:
         raise CommitOutcomeUnknown(str(cause)) from cause
     try:
@@ -334,7 +334,7 @@ def error_code(error: Exception) -> ErrorCode:
     return 0
 
 
-def run_insert_transaction(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
+def run_insert_transaction[T](fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
     """Like `run_transaction`, for an `fn` that inserts a row if it does not exist.
 
     If a concurrent insert violates the constraint `unique`, `fn` runs again and finds the row.

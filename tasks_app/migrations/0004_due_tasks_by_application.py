@@ -1,7 +1,5 @@
 """Sweeps give applications turns: the index of what is due begins with the application."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import migrations

@@ -1,7 +1,5 @@
 """Columns that the database computes, in SQL that every engine understands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models import Field, Func, GeneratedField

@@ -136,7 +136,7 @@ def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:
 def _timestamp(http_date: str) -> float | None:
     try:
         moment = parsedate_to_datetime(http_date)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
 
@@ -179,7 +179,7 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
             share = self.remaining(httpcore2.ConnectTimeout) / (len(addresses) - position + 1)
             try:
                 stream = self._inner.connect_tcp(address, port, share, local_address, socket_options)
-            except (httpcore2.ConnectError, httpcore2.ConnectTimeout):
+            except httpcore2.ConnectError, httpcore2.ConnectTimeout:
                 if position == len(addresses):
                     raise
             else:

@@ -268,6 +268,6 @@ class Result:
     message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
     code: str = "INVALID_ARGUMENT"  # goes with `message`
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
-    next: "Result | None" = None  # the answer to `FinishItem.next`
+    next: Result | None = None  # the answer to `FinishItem.next`
     # Only with the answer LOST to a renewal: the worker need not stop this Celery task, as nothing replaces it yet.
     may_continue: bool = False

@@ -60,7 +60,7 @@ class Call(NamedTuple):
         return f"{self.revision:016x}{self.began_at:016x}"
 
     @classmethod
-    def from_id(cls, inquiry_id: str) -> "Call":
+    def from_id(cls, inquiry_id: str) -> Call:
         return cls(int(inquiry_id[:16], 16), int(inquiry_id[16:], 16))
 
 

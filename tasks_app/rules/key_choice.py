@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 ROUND: Final = 7_207_200  # the length of a round on the clock; the common weights divide it
 _SHARE_SCALE: Final = 10_000  # large enough to tell apart any two fractions whose denominators are at most 100
@@ -41,10 +41,7 @@ class Tiered(Protocol):
         """The negated priority in a STRICT namespace, so a task is urgent if it is below 0. Otherwise 0."""
 
 
-T = TypeVar("T", bound=Tiered)
-
-
-def choose(
+def choose[T: Tiered](
     contenders: Sequence[Contender], tasks: Mapping[Key, Sequence[T]], *, clock: int, limit: int, urgent_limit: int
 ) -> list[tuple[Key, T]]:
     """Returns up to `limit` tasks, in the order in which they get slots.

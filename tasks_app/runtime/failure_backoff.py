@@ -3,7 +3,7 @@
 import time
 from collections.abc import Hashable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from django.db import DataError, Error, IntegrityError, connections
 
@@ -17,10 +17,8 @@ PAUSE_SECONDS_MAX: Final = 300.0
 _DOUBLINGS_MAX: Final = 32  # Without a cap, the backoff would overflow a float after 1,024 failures.
 KEPT_MAX: Final = 1000  # with more failures than this, single rows are not the cause
 
-T = TypeVar("T", bound=Hashable)
 
-
-class FailureBackoff(Generic[T]):
+class FailureBackoff[T: Hashable]:
     def __init__(self, kind: str) -> None:
         self._kind = kind
         self._failures: dict[T, tuple[int, float]] = {}  # id -> (consecutive failures, time until which it is skipped)

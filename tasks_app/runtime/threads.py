@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 from django.db import close_old_connections, connections
 
@@ -67,7 +67,7 @@ class _KeyQueue:
 
 
 # A thread's next job; None tells it to exit.
-_Inbox: TypeAlias = "SimpleQueue[tuple[_Job, _KeyQueue] | None]"
+type _Inbox = SimpleQueue[tuple[_Job, _KeyQueue] | None]
 
 
 class BoundedPool:

@@ -1,18 +1,14 @@
 """Reads a strict JSON document as a declared message, and turns its faults into the errors of the API."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from tasks_app.errors import Detail, InvalidArgument, PayloadTooLarge
 from tasks_app.shared.declarations import Fault, Message, value_faults
 from tasks_app.shared.decoding import Malformed, decode
 from tasks_app.wire.strict_json import JsonNode
 
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
-
-def read_structure(node: JsonNode, declaration: type[T]) -> T:
+def read_structure[T](node: JsonNode, declaration: type[T]) -> T:
     """Returns the node as the declared type, without checking its values. Raises InvalidArgument."""
     try:
         return decode(node.raw, declaration, node.path)
@@ -20,7 +16,7 @@ def read_structure(node: JsonNode, declaration: type[T]) -> T:
         raise refusal([fault.detail() for fault in error.faults]) from None
 
 
-def read_message(node: JsonNode, declaration: type[M]) -> M:
+def read_message[M: Message](node: JsonNode, declaration: type[M]) -> M:
     """Returns the node as a valid message. Raises InvalidArgument or PayloadTooLarge."""
     message = read_structure(node, declaration)
     if error := error_of(value_faults(message, node.path)):

@@ -5,8 +5,6 @@ duplicate keys and `NaN`. The encoding is checked before scanning, and so is the
 scanner's recursion.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from array import array

@@ -76,8 +76,8 @@ class SeenTask:
     name: str
     task_id: str
     call: Call  # that of the first task in its family
-    parent: "SeenTask | None"
-    original: "SeenTask | None"  # of a replay
+    parent: SeenTask | None
+    original: SeenTask | None  # of a replay
     handler: str
     queue: str
     tags: list[str]

@@ -49,7 +49,7 @@ _ANSWERS = {"start": "started", "renew": "renewed", "step": "stepped", "finish":
 class Attempt:
     """An offer that a worker holds. It has a `context` once it has started, and a `report` once it has run."""
 
-    worker: "Worker"
+    worker: Worker
     offer: dict
     task: object = None  # its entry in the history
     context: Context | None = None

@@ -27,7 +27,7 @@ class Enqueue(NamedTuple):
     began_at: float
     ended_at: float
 
-    def precedes(self, other: "Enqueue") -> bool:
+    def precedes(self, other: Enqueue) -> bool:
         """Neither of two enqueues in concurrent transactions precedes the other."""
         return self.position < other.position if self.request == other.request else self.ended_at < other.began_at
 

@@ -45,7 +45,7 @@ class Call(NamedTuple):
     began_at: float
     confirmed_at: float
 
-    def precedes(self, other: "Call") -> bool:
+    def precedes(self, other: Call) -> bool:
         if self.group == other.group:
             return self.position < other.position
         may_be_overtaken = (self.way, other.way) == (OUTBOX, HTTP)

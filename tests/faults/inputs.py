@@ -253,7 +253,7 @@ class Node:
             try:
                 connection.request("POST", path, body, sent)
                 answer = connection.getresponse()
-            except (ConnectionError, http.client.HTTPException):  # it was closed while we were away
+            except ConnectionError, http.client.HTTPException:  # it was closed while we were away
                 connection.close()
                 connection.request("POST", path, body, sent)
                 answer = connection.getresponse()

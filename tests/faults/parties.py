@@ -136,7 +136,7 @@ class StubbornWorker:
             try:
                 with WorkerSocket(self.url, self._token, timeout=SILENCE_SECONDS) as socket:
                     self._serve(socket, done, deadline)
-            except (OSError, WebSocketException, InvalidHandshake, AssertionError, LookupError, ValueError):
+            except OSError, WebSocketException, InvalidHandshake, AssertionError, LookupError, ValueError:
                 # LookupError: an `error` in place of the answer. ValueError: half a message.
                 if time.monotonic() > deadline:
                     raise

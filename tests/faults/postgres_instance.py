@@ -50,7 +50,7 @@ class Instance:
             admin.rows(f"CREATE USER {USER}")
             admin.rows(f"CREATE DATABASE orbit OWNER {USER}")
 
-    def follow(self, primary: "Instance") -> None:
+    def follow(self, primary: Instance) -> None:
         """Starts a standby from a copy of `primary`."""
         source = "--host=127.0.0.1", f"--port={primary.port}", f"--username={ADMIN}"
         self._run("pg_basebackup", *source, "--checkpoint=fast", "--write-recovery-conf", "--no-sync", "--no-manifest")

@@ -27,48 +27,48 @@ class Run(Evidence):
                     self.start(one, retries + 1, retries=retries)
                 self.history.append({"event": "returned", "celery_id": one})
 
-    def start(self, one: str, attempt: int, **more: Any) -> "Run":
+    def start(self, one: str, attempt: int, **more: Any) -> Run:
         start = {"celery_id": one, "task_id": one, "attempt": attempt, "retries": 0, "received": RECEIVED.get(one, [])}
         self.history.insert(0, {"event": "started", "pid": 7, **start, **more})
         return self
 
-    def ask(self, one: str, attempt: int, decision: str) -> "Run":
+    def ask(self, one: str, attempt: int, decision: str) -> Run:
         asked = {"task_id": one, "revision": "5", "attempts": attempt, "decision": decision}
         self.history.append({"event": "deciding", **asked})
         return self
 
-    def reconcile(self, one: str, decision: str) -> "Run":
+    def reconcile(self, one: str, decision: str) -> Run:
         self.reconciled.append((one, 6, json.dumps({"decision": decision})))
         return self
 
-    def decide(self, one: str, attempt: int, decision: str) -> "Run":
+    def decide(self, one: str, attempt: int, decision: str) -> Run:
         return self.ask(one, attempt, decision).reconcile(one, decision)
 
-    def store(self, one: str, state: str, result: str | None = None) -> "Run":
+    def store(self, one: str, state: str, result: str | None = None) -> Run:
         self.backend[one] = state, result
         return self
 
-    def send(self, one: str) -> "Run":
+    def send(self, one: str) -> Run:
         self.tasks.append(Task(one, one, "another", "SUCCEEDED"))
         return self
 
-    def drop(self, one: str) -> "Run":
+    def drop(self, one: str) -> Run:
         self.tasks = [task for task in self.tasks if task.celery_id != one]
         return self.store(one, "FAILURE")
 
-    def fail(self, one: str, losses: int = 3) -> "Run":
+    def fail(self, one: str, losses: int = 3) -> Run:
         self.drop(one).tasks.append(Task(one, None, one, "FAILED", "WORKER_LOST", losses))
         return self
 
-    def kill(self, pid: int) -> "Run":
+    def kill(self, pid: int) -> Run:
         self.history.append({"event": "killing", "pid": pid})
         return self
 
-    def never_run(self, one: str) -> "Run":
+    def never_run(self, one: str) -> Run:
         self.history = [entry for entry in self.history if entry.get("celery_id") != one]
         return self
 
-    def confirm(self, job: str) -> "Run":
+    def confirm(self, job: str) -> Run:
         self.history.append({"event": "job sent", "job": job, "committed": True})
         return self
 

@@ -57,7 +57,7 @@ def test_a_branch_may_reach_its_first_gather_in_a_later_attempt_and_before_the_o
             return await ctx.gather([ctx.child("invoice", row)])
 
         delays = (0, 60) if ctx.attempt == 1 else (0.05, 0)
-        return await asyncio.gather(*map(branch, "ab", delays))
+        return await asyncio.gather(*map(branch, "ab", delays, strict=False))
 
     task, invoiced = run(parent)
 

@@ -9,17 +9,16 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
 from tests.support import engine, postgres_databases
 
-T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[2]
 KEPT = ROOT / "var" / "tests"
 
 
-def once_in_this_run(name: str, make: Callable[[], T]) -> T:
+def once_in_this_run[T](name: str, make: Callable[[], T]) -> T:
     """What `make` gives, made by whichever of the parallel processes asks first."""
     path = Path(os.environ["ORBIT_TEST_DIRECTORY"]) / f"{name}.pickle"
     with path.with_suffix(".lock").open("w") as lock:
@@ -30,7 +29,7 @@ def once_in_this_run(name: str, make: Callable[[], T]) -> T:
         return made
 
 
-def once_for(files: Iterable[Path], name: str, make: Callable[[], T]) -> T:
+def once_for[T](files: Iterable[Path], name: str, make: Callable[[], T]) -> T:
     """What `make` gives, made anew only where one of the files has changed since an earlier run in this checkout."""
     seen = hashlib.sha256()
     for file in sorted({Path(__file__), *files}):

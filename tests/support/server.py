@@ -168,7 +168,7 @@ class ServerProcess:
         try:
             connection.request("GET", "/readyz")
             return connection.getresponse().status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()

@@ -3,15 +3,12 @@
 import inspect
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.005, 0.2
 DEFAULT_TIMEOUT_SECONDS = 60.0
 
 
-def eventually(
+def eventually[T](
     predicate: Callable[[], T],
     timeout: float = DEFAULT_TIMEOUT_SECONDS,
     *,
@@ -31,7 +28,7 @@ def eventually(
             seen = f"; seen last: {describe()!r}" if describe is not None else f"; answer: {answer!r}"
             try:
                 wanted = inspect.getsource(predicate).strip()
-            except (OSError, TypeError):
+            except OSError, TypeError:
                 wanted = repr(predicate)
             raise AssertionError(f"not within {timeout} s: {wanted}{seen}")
         # Asking often costs a request or a query: the longer it has taken already, the more rarely.

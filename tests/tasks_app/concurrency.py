@@ -4,14 +4,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connection, connections
 
 from tests.support import postgres_databases
 from tests.support.waiting import DEFAULT_TIMEOUT_SECONDS, eventually
-
-T = TypeVar("T")
 
 
 class Actor(threading.Thread):
@@ -57,7 +55,7 @@ def beside(action: Callable[[], Any]) -> Actor:
     return actor
 
 
-def together(actions: Sequence[Callable[[], T]]) -> list[T | BaseException]:
+def together[T](actions: Sequence[Callable[[], T]]) -> list[T | BaseException]:
     """Runs the actions at the same moment; the answer or the error of each, in order."""
     ready = threading.Barrier(len(actions))
     actors = [Actor(action, ready) for action in actions]

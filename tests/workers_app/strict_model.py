@@ -7,12 +7,10 @@ no code with the product: sums of weights are counted, slots are counted, and re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-
-T = TypeVar("T")
 
 HANDLERS = ("a", "b")
 WEIGHTS = (3, 1, 1)
@@ -25,7 +23,7 @@ PRIORITIES = (-9, -2, 0, 0, 1, 2, 5, 9)
 PICK = st.integers(0, 255)
 
 
-def one_of(choices: Sequence[T], pick: int) -> T:
+def one_of[T](choices: Sequence[T], pick: int) -> T:
     return choices[pick % len(choices)]
 
 

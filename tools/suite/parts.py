@@ -34,7 +34,7 @@ class Part:
     def needs_browser(self) -> bool:
         return "tests/browser" in self.paths
 
-    def narrowed(self, markers: str) -> "Part":
+    def narrowed(self, markers: str) -> Part:
         return replace(self, selection=f"({self.selection}) and {markers}")
 
 

@@ -21,7 +21,7 @@ class Result:
     counts: Counter[str] = field(default_factory=Counter)
     failures: dict[str, list[str]] = field(default_factory=dict)
     cpu_seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
-    reruns: dict[str, "Result"] = field(default_factory=dict)
+    reruns: dict[str, Result] = field(default_factory=dict)
 
     @property
     def has_failed(self) -> bool:

@@ -15,8 +15,6 @@ Only what is servable takes part. A waitlist is servable if a claim may run for 
 if one of its waitlists is. An application needs a servable queue, and must be neither throttled nor claiming already.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -20,8 +20,6 @@ The dispatcher keeps the credits in memory. An application has at most one runni
 so the credits of its namespaces cannot change during a claim.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import groupby

@@ -12,7 +12,6 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import Generic, TypeVar
 
 from django.db import Error, OperationalError
 
@@ -37,15 +36,13 @@ from tasks_app.runtime.threads import BoundedPool
 from workers_app.claiming.dispatcher import LentClaim
 from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 
-T = TypeVar("T", bound=Item)
-
 BATCH_ITEMS_MAX = 128
 REQUESTS_MAX = 8192  # messages that may wait in one commit queue
 WAITING_MAX = 1024  # jobs that may wait for a thread of one pool
 LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
-class CommitQueue(Generic[T]):
+class CommitQueue[T: Item]:
     """Batches items by application. `transaction` does not wait for a locked task, but answers LOCKED."""
 
     def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool, load: Load) -> None:
@@ -134,7 +131,7 @@ def _may_retry_in_parts(error: BaseException) -> bool:
     return not (isinstance(error, Error) and is_lost(error))
 
 
-def _with_tasks(items: Sequence[T]) -> Sequence[T]:
+def _with_tasks[T: Item](items: Sequence[T]) -> Sequence[T]:
     """Fills in the task ids that the connections did not know, in place, and returns the items.
 
     A worker names only the attempt, and its connection knows the task only while it owns that attempt. If the database

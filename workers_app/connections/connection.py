@@ -7,8 +7,6 @@ starts the close, and `lost` reports that the socket has disconnected, with or w
 `opened`, `received` and `lost` one at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum, auto
 from functools import partial

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
 from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
@@ -29,7 +29,7 @@ Result = TypeVar("Result")
 Transaction = Callable[[Sequence[Item], BoundedPool, Hashable], Awaitable[Sequence[Result]]]
 
 
-def in_thread(work: Callable[[Sequence[Item]], Sequence[Result]]) -> Transaction[Item, Result]:
+def in_thread[Item, Result](work: Callable[[Sequence[Item]], Sequence[Result]]) -> Transaction[Item, Result]:
 
     async def transaction(items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
         return await pool.run(lambda: work(items), key=key)
@@ -38,20 +38,20 @@ def in_thread(work: Callable[[Sequence[Item]], Sequence[Result]]) -> Transaction
 
 
 @dataclass(slots=True)
-class _Request(Generic[Item, Result]):
+class _Request[Item, Result]:
     items: Sequence[Item]
     results: asyncio.Future[Sequence[Result]]
 
 
 @dataclass(slots=True)
-class _Queue(Generic[Item, Result]):
+class _Queue[Item, Result]:
     key: Hashable
     waiting: deque[_Request[Item, Result]] = field(default_factory=deque)
     active: dict[asyncio.Task[None], float] = field(default_factory=dict)  # each with its start time
     timer: asyncio.TimerHandle | None = None
 
 
-class Batcher(Generic[Item, Result]):
+class Batcher[Item, Result]:
     """Batches requests. `transaction(items, pool, key)` commits a batch and returns a result for each item.
 
     A transaction uses the first of `pools` that has an idle thread for its key, so a batcher can own one thread and

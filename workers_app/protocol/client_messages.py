@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, TypeVar, get_args
+from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
@@ -97,7 +97,7 @@ class Answer:
 
 
 @dataclass
-class _Batch(Generic[T]):
+class _Batch[T]:
     """A message with one item for each attempt. Its answer repeats `seq`."""
 
     seq: int

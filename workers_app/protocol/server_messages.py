@@ -7,8 +7,6 @@ tokens and revisions leave as decimal strings.
 The parameter `re` is the sequence number of the worker's message that is being answered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal

@@ -115,7 +115,7 @@ class Command(BaseCommand):
         connection.close()
         self._serve(parent, listener_descriptor=setup["listener"])
 
-    def _serve(self, parent: "Parent", *, listener_descriptor: int) -> None:
+    def _serve(self, parent: Parent, *, listener_descriptor: int) -> None:
         try:
             start_tracing_if_enabled()
         except CommandError as error:  # The OTEL_ variables may be meant for the project alone.
@@ -128,7 +128,7 @@ class Command(BaseCommand):
             node.run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
 
 
-def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
+def _wait_for_admission(parent: Parent, setup: dict[str, Any]) -> CopyGuard:
     """Reports the database's state to the parent, and waits until it lets this server use the database.
 
     Returns the guard against running on an unconfirmed copy, for the caller to install.
@@ -162,7 +162,7 @@ def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
 
 
 @contextmanager
-def _explaining_failure(parent: "Parent", *, is_restart: bool) -> Iterator[None]:
+def _explaining_failure(parent: Parent, *, is_restart: bool) -> Iterator[None]:
     """Turns a database error into a CommandError, and tells the parent if the database keeps refusing the login.
 
     Only a restarted node tells the parent. If the first node fails, the parent gives up anyway. It restarts later
@@ -300,7 +300,7 @@ def _exit_descriptors(pid: int) -> list[int]:
     """A descriptor that becomes readable when the process exits. Only Linux has one, and a sandbox may refuse it."""
     try:
         return [os.pidfd_open(pid)]
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return []
 
 

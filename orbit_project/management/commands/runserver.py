@@ -102,7 +102,7 @@ def _obstacle_to_work() -> str | None:
             return f"the database is a copy. To run its tasks, schedules and webhooks, run `{command}` and restart"
     except ImproperlyConfigured as error:
         return str(error)
-    except (DatabaseHeld, OperationalError):
+    except DatabaseHeld, OperationalError:
         # The database is unreachable or not migrated yet. `/readyz` reports that, and `run_node` installs a guard that
         # checks for a copy later.
         return None

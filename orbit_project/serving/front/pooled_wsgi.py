@@ -6,8 +6,6 @@ three times as many requests, with one connection for each thread.
 Only the event loop may write to an exchange, so a thread passes such calls to `in_loop`.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

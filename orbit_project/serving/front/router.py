@@ -4,8 +4,6 @@ An API request waits for the throttle before it gets a thread, and a request for
 API stays open until `close_api`, because running tasks may need it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Collection

@@ -172,7 +172,7 @@ class Supervisor:
                 if self._waiting or not any(sender.is_ready for sender in self._children):
                     return False
                 self._dispatch(self._listener.accept()[0])
-            except (BlockingIOError, ConnectionAbortedError):  # The backlog is empty, or the client has left.
+            except BlockingIOError, ConnectionAbortedError:  # The backlog is empty, or the client has left.
                 return True
             except OSError as error:
                 telemetry.accept_failed(error)

@@ -4,8 +4,6 @@ Unlike in Daphne, HTTP goes to `front/router.py` instead of through ASGI, timeou
 are limited, shutdown does not wait for uploads, and clients cannot set Daphne's own headers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -8,8 +8,6 @@ A large response body is *spooled*, which means that it is sent from a temporary
 thread is still appending to that file.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

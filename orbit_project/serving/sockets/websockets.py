@@ -5,8 +5,6 @@ with too much unsent data is aborted. The application refuses a handshake with a
 status and the API's usual JSON error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING, Any

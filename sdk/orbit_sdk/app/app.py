@@ -286,7 +286,7 @@ class App:
         prefetch: int | None = None,
         normal_reserved_slots: int | None = None,
         name: str | None = None,
-    ) -> "Worker":
+    ) -> Worker:
         """Return a worker for the app's tasks. It consumes all of the app's queues unless you name some.
 
         `prefetch` is the number of attempts the worker holds at once (default: `concurrency`, plus a small reserve

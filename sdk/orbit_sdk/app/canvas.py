@@ -13,8 +13,6 @@ A child task that names no fairness key gets the key of its parent. So if the ca
 parts must leave out their own. The parameter `inherits_key` is True in that case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta

@@ -5,10 +5,8 @@ positional arguments come before `priority`, so they must be spelled out, with o
 each overload, `_: Never` keeps a further positional argument from being taken for `priority`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Concatenate, Generic, Never, ParamSpec, TypeVar, overload
+from typing import Concatenate, Never, ParamSpec, TypeVar, overload
 
 # `A` to `D` are the types of the first positional arguments, and `P` has the remaining parameters. `F_co` is the task's
 # function, and `H_co` is its handle, or for `adelay` a coroutine that returns the handle.
@@ -17,11 +15,9 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 D = TypeVar("D")
-F_co = TypeVar("F_co", covariant=True)
-H_co = TypeVar("H_co", covariant=True)
 
 
-class DelayMethod(Generic[F_co, H_co]):
+class DelayMethod[F_co, H_co]:
     """Submits a task. It takes the arguments of the function `F_co` and a `priority`, and returns `H_co`."""
 
     # fmt: off

@@ -1,7 +1,5 @@
 """Submits the `on_failure` and `on_settled` tasks of an App. Every worker of the App does this."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

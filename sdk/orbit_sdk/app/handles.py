@@ -1,9 +1,7 @@
 """The handle of a submitted task, and the errors that `get` raises."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.client.blocking import OrbitClient
@@ -19,8 +17,6 @@ from orbit_sdk.worker.handling.large_flows import full_result
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
-
-R = TypeVar("R")
 
 
 class TaskNotSucceeded(OrbitError):
@@ -61,7 +57,7 @@ class TaskOutcomeUnknown(TaskNotSucceeded):
     """The task may or may not have taken effect. Call `get` again after an operator has reconciled it."""
 
 
-class TaskHandle(Controls, Generic[R]):
+class TaskHandle[R](Controls):
     """A reference to a submitted task, similar to Celery's `AsyncResult`.
 
     It inherits the methods that act on the task, such as `cancel`, from `Controls`.

@@ -4,8 +4,6 @@ A *plan* is the server's record of one schedule. A task has one plan for a cron 
 `schedule` option, and one for each named `Schedule`. A plan's *aliases* are the names that it may have had before.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence

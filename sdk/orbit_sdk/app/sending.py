@@ -1,7 +1,5 @@
 """Sends a task or a flow of an App, and finds it again: directly, or through the outbox of a Django project."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -117,7 +115,7 @@ def project_client(app: App) -> OrbitClient | None:
     return _outbox().project_client() if app.config.outbox and project_part("outbox") else None
 
 
-async def in_thread(app: App, function: Callable[[], T]) -> T:
+async def in_thread[T](app: App, function: Callable[[], T]) -> T:
     """Call `function` without blocking the event loop. With the outbox, it runs in Django's database thread."""
     with workflow_calls.from_coroutine():
         if app.config.outbox:

@@ -28,7 +28,7 @@ def with_start_time(task: SubmitTask, delay: float | timedelta | None, run_after
 def _checked_delay_ms(delay: Any) -> int:
     try:
         delay_ms = round(seconds_of(delay) * 1000)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         advice = ". For a datetime, use run_after" if isinstance(delay, datetime) else ""
         raise InvalidStartTime(f"delay must be a number of seconds or a timedelta, not {delay!r}{advice}") from None
     if delay_ms > HORIZON.total_seconds() * 1000:

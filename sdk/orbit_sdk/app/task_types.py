@@ -7,7 +7,7 @@ the function is async or takes a context, and the subclasses describe these case
 # mypy: disable-error-code="empty-body, overload-overlap, override"
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, Generic, Never, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Never, ParamSpec, Protocol, TypeVar, overload
 
 from orbit_sdk.app.tasks import AppTask
 
@@ -23,11 +23,11 @@ class AsyncTask(AppTask[P, R]):
 
 
 # `ctx` has a default because a function that takes only `*args, **kwargs` also matches `TakesCtx`.
-class ContextTask(AppTask[P, R], Generic[C, P, R]):
+class ContextTask[C, **P, R](AppTask[P, R]):
     def __call__(self, ctx: C = ..., *args: P.args, **kwargs: P.kwargs) -> R: ...
 
 
-class AsyncContextTask(AppTask[P, R], Generic[C, P, R]):
+class AsyncContextTask[C, **P, R](AppTask[P, R]):
     async def __call__(self, ctx: C = ..., *args: P.args, **kwargs: P.kwargs) -> R: ...
 
 

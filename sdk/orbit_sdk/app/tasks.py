@@ -9,8 +9,6 @@ payload. The handler converts the arguments back, calls the function inside the 
 result to JSON.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -20,7 +18,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.canvas import Signature
@@ -54,9 +52,6 @@ if TYPE_CHECKING:
     from orbit_sdk.app.app import App
     from orbit_sdk.app.delay_types import DelayMethod
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class SubmitOptions(CallOptions, total=False):
     """The keywords of `apply_async`."""
@@ -67,7 +62,7 @@ class SubmitOptions(CallOptions, total=False):
     queue: str | None
 
 
-class AppTask(Schedulable, Generic[P, R]):
+class AppTask[**P, R](Schedulable):
     """A function registered as a task. Calling it directly runs the function in the current process.
 
     With `takes_context=True`, or if it is named `ctx`, the first parameter receives the attempt's context and is not a

@@ -6,14 +6,12 @@ These requests only add to a command's result. If one fails, the command prints 
 import shlex
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import TypeVar
 
 from orbit_sdk.cli.session import session
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import EventType, TaskState
 
-T = TypeVar("T")
 _CANCELLATIONS = (EventType.CANCEL_REQUESTED, EventType.CANCELED)
 
 
@@ -100,7 +98,7 @@ def cancel_reason(task: Task) -> str | None:
     return next((data["reason"] for data in cancellations if "reason" in data), None)
 
 
-def _read(purpose: str, request: Callable[[], Iterable[T]]) -> list[T]:
+def _read[T](purpose: str, request: Callable[[], Iterable[T]]) -> list[T]:
     try:
         return list(request())
     except OrbitError as error:

@@ -4,12 +4,10 @@ A `Call` pairs a request with a *verifier*: a function that takes the parsed res
 result, or raises UnverifiableResponse. The clients' methods build their calls and verifiers with this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from orbit_sdk.encoding.wire import Answer, Call, Query, get, long_poll, query_of
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse
@@ -18,12 +16,11 @@ from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.tasks import Accepted, Receipt, Task
 from orbit_sdk.shared.generated_keys import repeating_task_of
 
-T = TypeVar("T")
 CREATED = (201,)
 OK_OR_CREATED = (200, 201)
 
 
-def one(kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:
+def one[T](kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:
     """Return a verifier that reads one object of type `kind` at `member`. Its attributes must match `requested`."""
     return lambda answer: _checked(answer.member(member, kind), member, _with_task_id(answer, requested))
 
@@ -41,7 +38,7 @@ def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
     return {name: task_id if value == reference else value for name, value in requested.items()}
 
 
-def _checked(model: T, what: str, requested: dict[str, Any]) -> T:
+def _checked[T](model: T, what: str, requested: dict[str, Any]) -> T:
     """Return `model` if its attributes have the requested values. `what` names it in the error."""
     for name, value in requested.items():
         if getattr(model, name) != value:
@@ -84,14 +81,14 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
 
 
 @dataclass(frozen=True)
-class Page(Generic[T]):
+class Page[T]:
     """Some items of a list, and the call for the next page if there is one."""
 
     items: tuple[T, ...]
     next_call: Call[Page[T]] | None
 
 
-def page(
+def page[T](
     path: str, kind: type[T], size: int | None, cursor: str | None = None, query: Query = (), **requested: Any
 ) -> Call[Page[T]]:
     """Return the call for one page, whose items must match `requested`. Raises InvalidRequest for a bad `size`."""

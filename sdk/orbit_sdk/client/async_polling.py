@@ -4,17 +4,14 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.repeating import OUTAGE_SECONDS_MAX, OVERRUN_SECONDS_MAX, RetryBackoff, poll_pauses
 from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout, whole_wait_timeout
 
-T = TypeVar("T")
 
-
-async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
+async def poll_task[T](task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
     """Repeat `check` at least once a second while it raises WaitTimeout, and return its result.
 
     `seconds` limits the whole wait, and None means no limit. If the server does not answer, the check is retried until
@@ -39,7 +36,7 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
         await asyncio.sleep(min(pause, deadline - time.monotonic()))
 
 
-async def _check_in_time(task_id: str, check: Callable[[], Awaitable[T]], seconds_left: float | None) -> T:
+async def _check_in_time[T](task_id: str, check: Callable[[], Awaitable[T]], seconds_left: float | None) -> T:
     """Run one check. Raises ConnectionLost if it outlasts both `seconds_left` and `OVERRUN_SECONDS_MAX`."""
     limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
     try:

@@ -12,7 +12,7 @@ import inspect
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
+from typing import Any, Concatenate, Self, TypeVar
 
 from orbit_sdk.client import event_sockets, feed_starts
 from orbit_sdk.client.answers import Page
@@ -28,14 +28,13 @@ from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport
 from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import OrbitError
 
-P = ParamSpec("P")
 T = TypeVar("T")
 # Jedi, which many editors use for completion, does not understand ParamSpec. The quotes hide this alias from it, and
 # the wrappers below have no annotations, so that it follows the code to the blocking method's parameters instead.
-Method: TypeAlias = "Callable[Concatenate[Any, P], T]"
+type Method[**P, T] = Callable[Concatenate[Any, P], T]
 
 
-def _awaitable(method: "Method[P, T]") -> "Method[P, Coroutine[Any, Any, T]]":
+def _awaitable[**P, T](method: Method[P, T]) -> Method[P, Coroutine[Any, Any, T]]:
     """Wrap a method of the blocking client as a coroutine function with the same signature."""
 
     @wraps(method)
@@ -45,7 +44,7 @@ def _awaitable(method: "Method[P, T]") -> "Method[P, Coroutine[Any, Any, T]]":
     return coroutine
 
 
-def _iterable(method: "Method[P, Iterator[T]]") -> "Method[P, AsyncIterator[T]]":
+def _iterable[**P, T](method: Method[P, Iterator[T]]) -> Method[P, AsyncIterator[T]]:
     """Wrap a method of the blocking client that returns an iterator, so that it returns an async iterator."""
 
     @wraps(method)
@@ -56,7 +55,7 @@ def _iterable(method: "Method[P, Iterator[T]]") -> "Method[P, AsyncIterator[T]]"
     return iterator
 
 
-async def _items_after(lookup: Coroutine[Any, Any, AsyncIterator[T]]) -> AsyncIterator[T]:
+async def _items_after[T](lookup: Coroutine[Any, Any, AsyncIterator[T]]) -> AsyncIterator[T]:
     async for item in await lookup:
         yield item
 

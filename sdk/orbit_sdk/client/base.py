@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from orbit_sdk.client.discovered import ChoosesNode, DiscoveredCredentials, Nodes
 from orbit_sdk.client.rotation import OutgoingRequest, TokenRotation
@@ -13,11 +13,10 @@ from orbit_sdk.encoding.wire import Request, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.tasks import SubmitTask
 
-TransportT = TypeVar("TransportT")
 DEFAULT_TIMEOUT_SECONDS = 30.0
 
 
-class BaseClient(Generic[TransportT]):
+class BaseClient[TransportT]:
     """The credentials, transport and token of a client. Its subclasses add blocking or async I/O."""
 
     # Each subclass sets this to its transport class.

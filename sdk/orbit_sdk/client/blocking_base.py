@@ -120,7 +120,7 @@ class BlockingBase(BaseClient[Transport]):
                 # `delay_after` raises `error` if it is final, or the outage has lasted too long.
                 time.sleep(subscription.delay_after(error))
 
-    def _frames(self, subscription: Subscription) -> Generator[str | bytes, None, None]:
+    def _frames(self, subscription: Subscription) -> Generator[str | bytes]:
         from orbit_sdk.client import event_sockets  # Few programs subscribe, and websockets is slow to import.
 
         return event_sockets.frames(self._socket_credentials(), subscription, self.timeout)

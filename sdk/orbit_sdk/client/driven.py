@@ -1,13 +1,10 @@
 """Runs a generator that yields its I/O, so that one piece of code serves both blocking and async callers."""
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, TypeVar, cast
-
-S = TypeVar("S")
-T = TypeVar("T")
+from typing import Any, cast
 
 
-async def adrive(work: Generator[S, Any, T], perform: Callable[[S], Awaitable[Any]]) -> T:
+async def adrive[S, T](work: Generator[S, Any, T], perform: Callable[[S], Awaitable[Any]]) -> T:
     """Runs `work` to its end. `perform` executes each step; its result, or its exception, is sent back into `work`."""
     resume: Callable[[Any], S] = work.send
     value: Any = None
@@ -24,7 +21,7 @@ async def adrive(work: Generator[S, Any, T], perform: Callable[[S], Awaitable[An
             resume, value = work.throw, error
 
 
-def drive(work: Generator[S, Any, T], perform: Callable[[S], Any]) -> T:
+def drive[S, T](work: Generator[S, Any, T], perform: Callable[[S], Any]) -> T:
     """Like `adrive`, with a blocking `perform`."""
 
     async def blocking(step: S) -> Any:

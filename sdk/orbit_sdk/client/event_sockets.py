@@ -23,7 +23,7 @@ HEARTBEAT_SECONDS = 10
 CLOSE_SECONDS = 1.0
 
 
-def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes, None, None]:
+def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes]:
     """Yield each frame. `seconds` limits the handshake, and how late the server's heartbeat may be."""
     from websockets.sync.client import connect  # Few processes need it.
 
@@ -43,7 +43,7 @@ def frames(credentials: Credentials, subscription: Subscription, seconds: float)
 
 async def async_frames(
     credentials: Credentials, subscription: Subscription, seconds: float
-) -> AsyncGenerator[str | bytes, None]:
+) -> AsyncGenerator[str | bytes]:
     """The async form of `frames`."""
     with _translated_errors(credentials, subscription):
         with HiddenFrames():

@@ -8,14 +8,11 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Generic, TypeVar
 
 import httpx2
 
 from orbit_sdk.encoding.wire import Request
 from orbit_sdk.limits import KIB
-
-PoolT = TypeVar("PoolT")
 
 SHORT_REQUESTS_MAX = 100
 BULKY_REQUESTS_MAX = 20
@@ -27,7 +24,7 @@ SHORT_POLL_SECONDS = 1.0
 _BULK_ACTIONS = "/v1/tasks:"  # the prefix of paths such as /v1/tasks:cancel
 
 
-class Pools(Generic[PoolT]):
+class Pools[PoolT]:
     """The connection pools of one client in one process."""
 
     def __init__(self, create: Callable[..., PoolT]) -> None:

@@ -24,7 +24,7 @@ def proxy_for(url: str) -> str | None:
     address = proxies[prefix] if "://" in proxies[prefix] else f"http://{proxies[prefix]}"
     try:
         httpx2.Proxy(address)
-    except (httpx2.InvalidURL, ValueError):  # their messages may quote the proxy's password
+    except httpx2.InvalidURL, ValueError:  # their messages may quote the proxy's password
         raise ConfigError(f"{prefix.upper()}_PROXY is not a valid proxy URL") from None
     return address
 

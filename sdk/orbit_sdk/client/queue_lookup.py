@@ -7,7 +7,7 @@ yields the calls to send, so that either client can run it.
 
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from orbit_sdk.client.answers import Page, page
 from orbit_sdk.client.base import BaseClient
@@ -18,11 +18,8 @@ from orbit_sdk.errors import InvalidRequest, PermissionDenied
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.queues import Queue
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def looks_up_queues(method: F) -> F:
+def looks_up_queues[F: Callable[..., Any]](method: F) -> F:
     """Decorate a client method: if it meets an unknown queue name, list the queues and call it once more.
 
     The method must resolve its queue names before it sends anything.
@@ -59,7 +56,7 @@ def fetch_queue_names(
         call = queue_page.next_call
 
 
-def after_lookup(function: Callable[[], T]) -> T:
+def after_lookup[T](function: Callable[[], T]) -> T:
     """Call the function after a lookup. If the name is still unknown, raise an error that causes no further lookup."""
     try:
         return function()
@@ -67,7 +64,7 @@ def after_lookup(function: Callable[[], T]) -> T:
         raise InvalidRequest(unknown.field, unknown.reason) from None
 
 
-def _once(call: Call[T]) -> Script[T]:
+def _once[T](call: Call[T]) -> Script[T]:
     """Send the call without the retries of `until_known`."""
     value: T = yield call
     return value

@@ -78,7 +78,7 @@ class RetryBackoff:
         return min(delay, self.seconds_left)
 
 
-def until_known(call: Call[T], seconds: float) -> Script[T]:
+def until_known[T](call: Call[T], seconds: float) -> Script[T]:
     """Repeat the call for up to `seconds` while its outcome is unknown, and return its result."""
     backoff = RetryBackoff(seconds)
     while True:
@@ -89,7 +89,7 @@ def until_known(call: Call[T], seconds: float) -> Script[T]:
             yield backoff.delay_after(error)
 
 
-def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
+def until_answered[T](call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
     """Retry a read for up to OUTAGE_SECONDS_MAX, or until `was_closed` says that the client has been closed.
 
     The time counts from the first failure, because a long poll may fail late.

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import urlencode
 
 from orbit_sdk.client import answers, repeating
@@ -15,7 +15,7 @@ from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.operations import OperationEvent
 from orbit_sdk.models.queues import QueueDepth
 
-Pushed: TypeAlias = Event | OperationEvent | QueueDepth
+type Pushed = Event | OperationEvent | QueueDepth
 _MODELS = {"task.event": Event, "operation.status": OperationEvent, "queue.depth": QueueDepth}
 
 

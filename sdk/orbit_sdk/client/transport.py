@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from contextlib import aclosing, closing
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import httpx2
 
@@ -105,7 +105,7 @@ class _Address:
         return ConnectionLost(f"no response from {self._origin} to {request.method} {request.path}: {reason}")
 
 
-class _PerProcess(Generic[PoolT]):
+class _PerProcess[PoolT]:
     """A connection pool that a forked child replaces with its own.
 
     Processes that share a socket read each other's responses. The process id is compared on every use, because servers

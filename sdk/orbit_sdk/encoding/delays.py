@@ -36,6 +36,6 @@ def _read_retry_after(text: str, name: str) -> float | datetime:
         return float(text)
     try:
         moment = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ConfigError(f"{name} must be a number of seconds or an HTTP date, not {text!r}") from None
     return moment.replace(tzinfo=moment.tzinfo or UTC)  # One of HTTP's date formats has no zone.

@@ -9,8 +9,6 @@ A *reader* is a function that takes a decoded value and returns it converted, or
 one for an annotation, from the functions below. A *place* is a value's path in messages, such as `data.tags[0]`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

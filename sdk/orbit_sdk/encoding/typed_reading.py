@@ -90,7 +90,7 @@ def _scalar(value: Any, kind: Any, place: str) -> Any:
             return _enum_member(value, kind)
         parse = next(parse for base, parse in PARSERS.items() if issubclass(kind, base))
         return parse(str(value))
-    except (ValueError, TypeError, ArithmeticError):
+    except ValueError, TypeError, ArithmeticError:
         raise TypeMismatch(f"is not a valid {kind.__name__}", place) from None
 
 

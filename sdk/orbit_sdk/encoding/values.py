@@ -124,7 +124,7 @@ def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> An
         arguments = [arguments[0]] * len(items)
     if len(arguments) != len(items):
         return tuple(items)
-    return tuple(map(restored, items, arguments))
+    return tuple(map(restored, items, arguments, strict=False))
 
 
 def _member_annotation(kind: type, name: str) -> Any:

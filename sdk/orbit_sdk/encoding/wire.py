@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, invalid_value_path
@@ -23,7 +23,6 @@ from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
 from orbit_sdk.limits import BODY_BYTES_MAX, WAIT_MS_MAX
 
-T = TypeVar("T")
 Query = tuple[tuple[str, str], ...]
 _KEY = re.compile(r"[\x21-\x7e]{1,128}", re.ASCII)
 
@@ -81,7 +80,7 @@ class Refusal(Model):
 
 
 @dataclass(frozen=True)
-class Call(Generic[T]):
+class Call[T]:
     """A request, the statuses that mean success, and how the data of a success becomes a value.
 
     `verify` raises UnverifiableResponse. `seconds_max` shortens the client's time-out for this call.
@@ -180,18 +179,18 @@ def query_of(**filters: str | int | bool | datetime | Iterable[str] | None) -> Q
     return tuple(pairs)
 
 
-def get(path: str, verify: Callable[[Answer], T], query: Query = ()) -> Call[T]:
+def get[T](path: str, verify: Callable[[Answer], T], query: Query = ()) -> Call[T]:
     return Call(Request("GET", path, query), verify)
 
 
-def long_poll(path: str, verify: Callable[[Answer], T], wait_ms: int | None, **filters: str | int | None) -> Call[T]:
+def long_poll[T](path: str, verify: Callable[[Answer], T], wait_ms: int | None, **filters: str | int | None) -> Call[T]:
     """Build a long poll: a GET that returns on a change, or after `wait_ms`. Raises InvalidRequest."""
     if wait_ms is not None and not 0 <= wait_ms <= WAIT_MS_MAX:
         raise InvalidRequest("wait_ms", f"must be 0 to {WAIT_MS_MAX}")
     return Call(Request("GET", path, query_of(wait_ms=wait_ms, **filters), wait_seconds=(wait_ms or 0) / 1000), verify)
 
 
-def post(
+def post[T](
     path: str,
     document: Mapping[str, Any],
     verify: Callable[[Answer], T],

@@ -12,11 +12,8 @@ import threading
 import weakref
 from collections.abc import Callable
 from multiprocessing import process, resource_tracker, util
-from typing import TypeVar
 
 from orbit_sdk.internals.checking import Names
-
-T = TypeVar("T")
 
 NEWEST_TESTED = (3, 15)  # the version of CPython
 # The private names that forking children from a template needs. Without them, the template refuses to start.
@@ -125,7 +122,7 @@ def run_atexit_handlers() -> None:
 # -- Collections that other threads may change during an iteration
 
 
-def members_of(members: weakref.WeakSet[T]) -> list[T]:
+def members_of[T](members: weakref.WeakSet[T]) -> list[T]:
     """Return the set's live members. Iterating over the set itself fails if another thread changes it meanwhile."""
     references = members.data.copy()  # type: ignore[attr-defined]
     return [member for reference in references if (member := reference()) is not None]

@@ -219,7 +219,7 @@ class TaskError(Model):
     code: str
     message: str
     details: Any = None  # left out in lists
-    cause: "TaskError | None" = None
+    cause: TaskError | None = None
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 Place = TypeVar("Place")
 
@@ -33,7 +33,7 @@ _HORIZON: Final = """
 
 
 @dataclass(slots=True)
-class _Bookmark(Generic[Place]):
+class _Bookmark[Place]:
     find: Callable[[Place | None], Place]
     place: Place | None = None
     used_at: float = 0.0

@@ -12,7 +12,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Optional, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Optional, TypeVar
 
 from msgspec import UNSET, Meta, Raw, Struct, defstruct, inspect, structs
 
@@ -24,7 +24,7 @@ _KEY_SHOWN_MAX = 64
 
 # A member that may be left out, and then reads as None, but must not be `null`. One that may be `null` is `T | None`.
 if TYPE_CHECKING:
-    Omittable: TypeAlias = Optional[T]  # noqa: UP045
+    type Omittable[T] = Optional[T]  # noqa: UP045
 else:
     Omittable = Annotated[T, "omittable"]
 
@@ -37,7 +37,7 @@ class Fault(NamedTuple):
     variables: Mapping[str, object] = {}
     is_too_large: bool = False  # The API has a separate error code for this.
 
-    def at(self, path: str) -> "Fault":
+    def at(self, path: str) -> Fault:
         """Return the fault of a value that is at `path` in its document."""
         separator = "." if path and self.field and not self.field.startswith("[") else ""
         return self._replace(field=f"{path}{separator}{self.field}")

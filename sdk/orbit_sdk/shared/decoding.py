@@ -8,13 +8,12 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Raw, ValidationError, inspect, json
 
 from .declarations import Fault, child_path, unwrapped
 
-T = TypeVar("T")
 # An integer with more digits is far outside every range of Orbit: 64-bit columns end at 19 digits.
 _INTEGER_DIGITS_MAX: Final = 30
 _UNKNOWN_FIELDS_REPORTED_MAX: Final = 20
@@ -30,7 +29,7 @@ class Malformed(ValueError):
         self.faults = faults
 
 
-def decode(text: str, declaration: type[T], path: str = "") -> T:
+def decode[T](text: str, declaration: type[T], path: str = "") -> T:
     """Return the valid JSON `text`, which is at `path` in its document, as the declared type. Raises Malformed."""
     decoder, info = _prepared(declaration)  # type: ignore[arg-type]
     value: T
@@ -78,7 +77,7 @@ def _read(raw: Raw, annotated: inspect.Type, path: str) -> Any:
     raise TypeError(f"{path}: a request cannot have the type {info}")
 
 
-def _as(kind: type[T], raw: Raw, path: str, reason: str) -> T:
+def _as[T](kind: type[T], raw: Raw, path: str, reason: str) -> T:
     try:
         return json.decode(raw, type=kind)
     except ValidationError:

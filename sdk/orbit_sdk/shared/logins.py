@@ -108,7 +108,7 @@ def _read(encoded: str, request: Request) -> Login:
         login = replace(login, time_zone=claims.get("time_zone", login.time_zone))
         age = time.time() - int(claims["signed_at"])
         digest = claims["request"]
-    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+    except ValueError, TypeError, KeyError, OverflowError, RecursionError:
         raise LoginRefused(Refusal.MALFORMED) from None
     is_text = all(isinstance(value, str) for value in vars(login).values())
     if not (is_text and login.user_id and login.prefix.isprintable() and _PREFIX.fullmatch(login.prefix)):

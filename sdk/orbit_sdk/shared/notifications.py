@@ -34,7 +34,7 @@ def notify(session: Any, channel: str, payload: str = "") -> None:
         cursor.execute(_NOTIFY, (channel, payload))
 
 
-def subscribe(session: Any, channel: str) -> "Subscription | None":
+def subscribe(session: Any, channel: str) -> Subscription | None:
     """Listen on the channel until the session, which must be idle, is closed.
 
     Return None behind a connection pooler, because the pooler's other clients would inherit the LISTEN.

@@ -68,7 +68,7 @@ class Retry(Message):
         if lowest <= limits.RETRY_BACKOFF_MS_MAX:  # Otherwise it has a fault of its own, and leaves no valid range.
             yield range_fault("max_backoff_ms", self.max_backoff_ms, lowest, limits.RETRY_BACKOFF_MS_MAX)
 
-    def with_defaults(self) -> "Retry":
+    def with_defaults(self) -> Retry:
         if self.mode == "NEVER":
             return Retry(self.mode, _given(self.max_attempts, 1), 0, 0, 1)
         initial = _given(self.initial_backoff_ms, limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)

@@ -1,7 +1,5 @@
 """Erases sensitive payloads in the in-memory Orbit, at the times of the server's `domain/upkeep/erasure.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@
 `task.due_at_turn` keeps its own start time. `ENDS` are the final states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING

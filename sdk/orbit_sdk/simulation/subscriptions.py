@@ -21,7 +21,7 @@ _DEPTH_MEMBERS = ("backlog_by_priority", "oldest_waiting_ms_by_priority")
 class PollingClient(OrbitClient):
     """A client whose subscriptions poll: it overrides `_frames`, which would read from a WebSocket."""
 
-    def _frames(self, subscription: "Subscription") -> Generator[str | bytes, None, None]:
+    def _frames(self, subscription: Subscription) -> Generator[str | bytes]:
         depths: dict[str, object] = {}
         while True:
             yield from _new_frames(self, subscription, depths)
@@ -38,7 +38,7 @@ class AsyncPollingClient(AsyncOrbitClient):
     ) -> AsyncIterator[T]:
         return items_after(self.orbit.events(after="now").next_cursor)
 
-    async def _frames(self, subscription: "Subscription") -> AsyncGenerator[str | bytes, None]:
+    async def _frames(self, subscription: Subscription) -> AsyncGenerator[str | bytes]:
         depths: dict[str, object] = {}
         while True:
             for frame in _new_frames(self.orbit, subscription, depths):
@@ -52,7 +52,7 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
     return client
 
 
-def _new_frames(orbit: OrbitClient, subscription: "Subscription", depths: dict[str, object]) -> Iterator[bytes]:
+def _new_frames(orbit: OrbitClient, subscription: Subscription, depths: dict[str, object]) -> Iterator[bytes]:
     """Yield the next events, the backlog of each queue that has changed, and a heartbeat with the next cursor.
 
     `depths` has the backlog that was last yielded for each queue ID, and is updated here.

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_queue
@@ -13,12 +13,11 @@ from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTE
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted
 
-T = TypeVar("T")
 Calls = Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
 _ITEM_BYTES = 4096  # more than an item needs besides its payload
 
 
-def for_each_call(calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> list[T]:
+def for_each_call[T](calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> list[T]:
     """Apply `prepare` to the arguments of every call. An error keeps its class and names the call."""
     prepared = []
     for index, call in enumerate(calls):

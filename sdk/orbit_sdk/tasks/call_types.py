@@ -172,9 +172,9 @@ def _take_enum_members(value: Any, typed: Any) -> Any:
     string "red". If that arrived as a member that prints as "Color.RED", the task's output would change.
     """
     if isinstance(value, list):
-        return list(map(_take_enum_members, value, typed))
+        return list(map(_take_enum_members, value, typed, strict=False))
     if isinstance(value, dict):
-        keys = map(_take_enum_members, value, typed)
-        values = map(_take_enum_members, value.values(), typed.values())
+        keys = map(_take_enum_members, value, typed, strict=False)
+        values = map(_take_enum_members, value.values(), typed.values(), strict=False)
         return dict(zip(keys, values, strict=True))
     return typed if isinstance(typed, Enum) and str(typed) == str(value) else value

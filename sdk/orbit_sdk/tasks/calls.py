@@ -64,11 +64,11 @@ class Tenants:
     def scope_of_child(self, parent_tags: Iterable[str]) -> Scope:
         return NO_TENANTS
 
-    def activated(self, tags: Iterable[str], attempt: "Context | None" = None) -> AbstractContextManager[None]:
+    def activated(self, tags: Iterable[str], attempt: Context | None = None) -> AbstractContextManager[None]:
         """Return a context manager that activates the tenant of a task with these tags."""
         return nullcontext()
 
-    def activated_in_coroutine(self, attempt: "Context") -> AbstractAsyncContextManager[None]:
+    def activated_in_coroutine(self, attempt: Context) -> AbstractAsyncContextManager[None]:
         return nullcontext()
 
 

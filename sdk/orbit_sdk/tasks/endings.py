@@ -150,7 +150,7 @@ class Watcher:
         """Log an error, unless the follow-up task was enqueued before the task's arguments were erased."""
         try:
             self._client.get_task(reference_of(cause.key))
-        except (NotFound, PermissionDenied):
+        except NotFound, PermissionDenied:
             message = "The %s task of task %s is skipped: its sensitive arguments were erased."
             _log.error(message, cause.option, cause.id)
 

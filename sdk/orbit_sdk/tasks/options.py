@@ -146,19 +146,19 @@ class TaskOptions:
         """The options that are set."""
         return {name: value for name, value in vars(self).items() if value is not None}
 
-    def over(self, lower: "TaskOptions") -> "TaskOptions":
+    def over(self, lower: TaskOptions) -> TaskOptions:
         """These options, with the values of `lower` for those that are not set."""
         return lower._with(self.given())
 
-    def without(self, names: Collection[str]) -> "TaskOptions":
+    def without(self, names: Collection[str]) -> TaskOptions:
         """Return these options with the named ones unset."""
         return self._with(dict.fromkeys(names))
 
-    def with_tags(self, added: TagSources | None) -> "TaskOptions":
+    def with_tags(self, added: TagSources | None) -> TaskOptions:
         """Return these options with more tags. A call adds its tags to those of its task. Raises ConfigError."""
         return self._with({"tags": checked_sources((*(self.tags or ()), *added), "tags")}) if added else self
 
-    def _with(self, checked_values: Mapping[str, Any]) -> "TaskOptions":
+    def _with(self, checked_values: Mapping[str, Any]) -> TaskOptions:
         """Like `replace`, which would check every option again, several times for each call."""
         if not checked_values:
             return self

@@ -91,7 +91,7 @@ class Parameters:
         doubtful = self.presumed_positions.intersection(passed_by_position) - self.distinct_defaults
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
 
-    def behind_middleware(self) -> "Parameters":
+    def behind_middleware(self) -> Parameters:
         """Return these parameters for a task that has middleware.
 
         Middleware may insert arguments, which moves the caller's arguments to later parameters. That matters for an

@@ -82,7 +82,7 @@ def _closure_of(function: object) -> dict[str, object]:
     return closure
 
 
-def _source_of(function: FunctionType) -> "_Source | None":
+def _source_of(function: FunctionType) -> _Source | None:
     """Parse the function's definition. Return None if it cannot be found in its file."""
     code = function.__code__
     try:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.core.cache import cache
 from django.http import HttpRequest
@@ -29,8 +29,6 @@ from tasks_app.instants import to_datetime
 CACHE_SECONDS: Final = 2
 NAMES_SHOWN: Final = 2
 _CACHE_KEY: Final = "orbit.needs"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -205,7 +203,7 @@ def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
     return cached_for_tenants(name, _tiles[name].find, request)
 
 
-def cached_for_tenants(name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
+def cached_for_tenants[T](name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
     """Caches `find(tenants)`. All results share one key, so that `clear_attention_cache` can remove them together."""
     tenants = application_ids(request)
     # Each write restarts the expiry of the whole dictionary, so every result is stored with its own time.

@@ -126,17 +126,17 @@ def queues_of(namespace_id: str, *, selected: Collection[str] = ()) -> Checkboxe
     return Checkboxes(label=_("Queues"), choices=list(queues), required=False, help_text=help_text)
 
 
-def application(request: HttpRequest) -> "RowChoice":
+def application(request: HttpRequest) -> RowChoice:
     rows = filter_by_tenant(request, Application.objects.order_by("name"), "application_id")
     return _one_of(_("Application"), rows)
 
 
-def namespace(request: HttpRequest) -> "RowChoice":
+def namespace(request: HttpRequest) -> RowChoice:
     rows = Namespace.objects.select_related("application").order_by("application__name", "name")
     return _one_of(_("Namespace"), filter_by_tenant(request, rows, "application_id"))
 
 
-def queue(request: HttpRequest) -> "RowChoice":
+def queue(request: HttpRequest) -> RowChoice:
     rows = Queue.objects.filter(deleted_at=None).select_related("namespace__application")
     rows = rows.order_by("namespace__application__name", "namespace__name", "name")
     return _one_of(_("Queue"), filter_by_tenant(request, rows, "application_id"))
@@ -154,6 +154,6 @@ class RowChoice(forms.ModelChoiceField):
         return super().to_python(value)
 
 
-def _one_of(label: Any, rows: QuerySet[Any]) -> "RowChoice":
+def _one_of(label: Any, rows: QuerySet[Any]) -> RowChoice:
     first_ids = list(rows.values_list("pk", flat=True)[:2])
     return RowChoice(rows, label=label, initial=first_ids[0] if len(first_ids) == 1 else None)

@@ -84,7 +84,7 @@ class Scan:
     unsearched: QuerySet[Any] | None = None
     search_in_range: RangeCondition | None = None
     # The search modes that can find old rows without a scan, each with its own advice and matches.
-    shortcuts: list[tuple["Scan", QuerySet[Any]]] = field(default_factory=list)
+    shortcuts: list[tuple[Scan, QuerySet[Any]]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # limits that the page must state
     errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
 
@@ -420,7 +420,7 @@ def _parse_lookup(model: Any, lookup: str) -> tuple[Any | None, str]:
         path, operator = lookup, "exact"
     try:
         return model._meta.pk if path == "pk" else get_fields_from_path(model, path)[-1], operator
-    except (FieldDoesNotExist, NotRelationField):
+    except FieldDoesNotExist, NotRelationField:
         return None, operator
 
 

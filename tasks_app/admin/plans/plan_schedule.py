@@ -43,7 +43,7 @@ class Upcoming:
     times: Sequence[tuple[datetime, str | None]]  # each time, and its text in `timezone`
 
     @classmethod
-    def of(cls, schedule: Schedule, times: Iterable[int]) -> "Upcoming":
+    def of(cls, schedule: Schedule, times: Iterable[int]) -> Upcoming:
         if isinstance(schedule, Interval) or schedule.timezone.upper() == get_current_timezone_name().upper():
             return cls(describe(schedule), None, [(to_datetime(at), None) for at in times])
         # Local times are formatted here, because templates convert every datetime to the site's time zone.

@@ -76,6 +76,6 @@ def error_message(error: str | None) -> str:
         if members.get("code") == WORKER_LOST:  # Its cause, if the worker reported one, says how it was lost.
             members = members.get("cause") or members
         message: str = members.get("message") or ""
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return ""
     return gettext(message) if message in OWN_ERRORS else message

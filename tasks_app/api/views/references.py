@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import TypeVar
 
 from django.http import HttpResponse
 from rest_framework.request import Request
@@ -11,10 +10,10 @@ from tasks_app.api.endpoints import Endpoint
 from tasks_app.domain.tasks.records import references
 from tasks_app.errors import IdempotencyConflict, NotFound
 
-View = TypeVar("View", bound=Endpoint)
 
-
-def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> Callable[..., HttpResponse]:
+def accepts_reference[View: Endpoint](
+    method: Callable[[View, Request, str], HttpResponse],
+) -> Callable[..., HttpResponse]:
     """Runs the method again with the task's ID if it was refused because `task_id` is a reference.
 
     A reference can look like a task ID. Trying the ID first spares all requests for an existing ID the lookup.
@@ -24,7 +23,7 @@ def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> C
     def with_reference(view: View, request: Request, task_id: str) -> HttpResponse:
         try:
             return method(view, request, task_id)
-        except (NotFound, IdempotencyConflict):
+        except NotFound, IdempotencyConflict:
             # A repeated signal or replay that names the task by its reference causes a conflict instead of NotFound,
             # because the idempotency record of the first request has the task's own ID.
             found = references.resolve(view.principal.namespace_id, task_id)

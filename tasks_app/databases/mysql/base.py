@@ -12,8 +12,6 @@ A plain read outside a transaction is retried if its connection was lost, so tha
 next caller. A connection is discarded if its server is gone or refuses writes, and the next may reach another server.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -32,7 +32,7 @@ from tasks_app.databases.time_limits import ROW_LOCK_SECONDS
 
 
 class DatabaseOperations(operations.DatabaseOperations):
-    connection: "DatabaseWrapper"
+    connection: DatabaseWrapper
 
     def last_executed_query(self, cursor: Any, sql: str, params: Any) -> str:
         return str(session.without_preamble(super().last_executed_query(cursor, sql, params) or sql))

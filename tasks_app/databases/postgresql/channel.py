@@ -1,7 +1,5 @@
 """Lets Orbit's servers notify each other of new events, with PostgreSQL's LISTEN and NOTIFY."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The cursor of the PostgreSQL backend, which sends the connection's preamble along with a statement."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final

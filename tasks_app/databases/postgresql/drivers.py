@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from django.db.backends.postgresql.base import DatabaseWrapper
 
 # The two drivers share no types, and only one of them is installed.
-Connection: TypeAlias = Any
-Cursor: TypeAlias = Any
+type Connection = Any
+type Cursor = Any
 driver: Final[Any] = vars(DatabaseWrapper)["Database"]  # the module `psycopg` or `psycopg2`
 
 IS_PSYCOPG2: Final[bool] = driver.__name__ == "psycopg2"

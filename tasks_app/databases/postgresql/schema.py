@@ -42,7 +42,7 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
             self.execute(schema_indexes.ADDITIONAL[table])
 
     def alter_field(
-        self, model: type[Model], old_field: "Field[Any, Any]", new_field: "Field[Any, Any]", strict: bool = False
+        self, model: type[Model], old_field: Field[Any, Any], new_field: Field[Any, Any], strict: bool = False
     ) -> None:
         """Sets a changed comment alone. Django also sets the type, which fails for a generated column's source."""
         if self._field_should_be_altered(old_field, new_field, ignore={"db_comment"}):  # type: ignore[attr-defined]
@@ -58,7 +58,7 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
         return statement
 
     def _unique_sql(
-        self, model: type[Model], fields: "Sequence[Field[Any, Any]]", name: str, **options: object
+        self, model: type[Model], fields: Sequence[Field[Any, Any]], name: str, **options: object
     ) -> str | None:
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
@@ -67,9 +67,9 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
         clause: str | None = super()._unique_sql(model, ordered, name, **options)  # type: ignore[misc]
         return clause
 
-    def _field_should_be_indexed(self, model: type[Model], field: "Field[Any, Any]") -> bool:
+    def _field_should_be_indexed(self, model: type[Model], field: Field[Any, Any]) -> bool:
         is_wanted = (model._meta.db_table, field.column) not in schema_indexes.UNINDEXED_REFERENCES
         return is_wanted and super()._field_should_be_indexed(model, field)  # type: ignore[misc]
 
-    def _create_like_index_sql(self, model: type[Model], field: "Field[Any, Any]") -> None:
+    def _create_like_index_sql(self, model: type[Model], field: Field[Any, Any]) -> None:
         """Adds no second index for LIKE. With the collation "C", the first one serves prefix searches too."""

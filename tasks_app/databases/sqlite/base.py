@@ -26,7 +26,7 @@ _writer = threading.RLock()
 
 
 class DatabaseFeatures(sqlite_features.DatabaseFeatures):
-    connection: "DatabaseWrapper"
+    connection: DatabaseWrapper
 
     @property
     def max_query_params(self) -> int | None:  # type: ignore[override]

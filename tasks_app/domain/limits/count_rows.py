@@ -13,7 +13,7 @@ class Counts(NamedTuple):
     unfinished: int = 0
     running: int = 0
 
-    def plus(self, unfinished: int, running: int) -> "Counts":
+    def plus(self, unfinished: int, running: int) -> Counts:
         return Counts(self.unfinished + unfinished, self.running + running)
 
 

@@ -42,7 +42,7 @@ class Gate(NamedTuple):
         """The number of tasks above a `max_running` that was lowered after they were claimed."""
         return max(0, -(self.free_permits or 0))
 
-    def after(self, running_change: int) -> "Gate":
+    def after(self, running_change: int) -> Gate:
         """Returns the gate as it will be after a change to `running` that is not written yet."""
         return Gate(self.max_running, self.running + running_change, self.budget)
 

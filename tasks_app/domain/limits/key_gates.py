@@ -118,7 +118,7 @@ class KeyGate(NamedTuple):
         """The number of tasks above a `max_running` that was lowered after they were claimed."""
         return 0 if self.max_running is None else max(0, self.running - self.max_running)
 
-    def after(self, *, running: int, reserved: int) -> "KeyGate":
+    def after(self, *, running: int, reserved: int) -> KeyGate:
         """Returns the gate with these changes to its counts."""
         counts = self.running + running, self.reserved + reserved
         return KeyGate(self.weight, self.paused, self.max_running, self.budget, *counts, self.held_until)

@@ -38,7 +38,7 @@ def step() -> bool:
     until = time.monotonic() + STEP_SECONDS
     try:
         remaining = bulk.run(operator, bulk_id, is_over=lambda: time.monotonic() >= until).remaining
-    except (PermissionDenied, NotFound):  # The user has lost the permission, or access to a tenant.
+    except PermissionDenied, NotFound:  # The user has lost the permission, or access to a tenant.
         run_idempotent_transaction(lambda tx: _deny(tx, leased_rows, bulk_id, user_name))
         return True
     # A step ends early with tasks left only if the database is unavailable. The caller should then pause.

@@ -233,7 +233,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
     )
     try:
         return accept(principal, submission).task
-    except (_Overlapping, UniqueKeyHeld):
+    except _Overlapping, UniqueKeyHeld:
         return _NotFired(at, FiringStatus.SKIPPED)
     except Unavailable:
         raise  # nothing is recorded: the next pass retries with the same identity

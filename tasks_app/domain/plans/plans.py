@@ -425,7 +425,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
     return _page(rows, "plan_id", read, limit=limit, after=after or "")  # "" sorts before every ID.
 
 
-def _page(
+def _page[View, Position: (str, int)](
     queryset: QuerySet[Any], column: str, read: Callable[[Any], _View | None], *, limit: int, after: _Position
 ) -> tuple[list[_View], _Position | None]:
     """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db.models import F, Min, Model, Q, QuerySet
 
@@ -29,7 +29,6 @@ FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs
 FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")  # of a queue or a webhook
 QUEUE_IS_FULL: Final = Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running"))
 
-M = TypeVar("M", bound=Model)
 Tenants = frozenset[str] | None  # application ids; None: all
 
 
@@ -55,7 +54,7 @@ class AttentionSummary:
         return f"{self.count}+" if self.is_minimum else str(self.count)
 
 
-def filter_by_tenants(rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
+def filter_by_tenants[M: Model](rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
     """Limits the rows to the tenants. `application` is the lookup that leads from a row to its application's ID."""
     return rows if tenants is None else rows.filter(**{f"{application}__in": sorted(tenants)})
 

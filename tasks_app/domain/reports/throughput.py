@@ -4,8 +4,6 @@ Every process counts in memory (`tallies.py`). A few times a minute, it adds its
 minute, ten minutes and hour. Hourly rows are kept for two weeks, so that a week can be compared with the previous one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -6,7 +6,7 @@ relies on a limit or policy that is not in effect.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.contrib.auth import get_user_model
 from django.contrib.auth.password_validation import validate_password
@@ -25,7 +25,6 @@ from tasks_app.limits import RESOURCE_LIMIT_MAX
 from tasks_app.models import Application, Namespace
 from tasks_app.states import Policy
 
-T = TypeVar("T")
 _TRIES_MAX: Final = 5
 # The unique constraints that a concurrent process can make a transaction violate.
 _NAME_CONSTRAINTS: Final = ("application_name_unique", "namespace_name_unique", "queue_name_unique", "username")
@@ -84,7 +83,7 @@ def bootstrap(request: BootstrapRequest, *, actor: Actor) -> dict[str, Any]:
     return run_creating(run)
 
 
-def run_creating(run: Callable[[Tx], T]) -> T:
+def run_creating[T](run: Callable[[Tx], T]) -> T:
     """Runs a transaction that creates missing rows, and repeats it if another process creates one of them first."""
     for _ in range(_TRIES_MAX - 1):
         try:

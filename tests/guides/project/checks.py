@@ -61,7 +61,7 @@ def main(pages):
         try:
             with redirect_stdout(sys.stderr):
                 globals()[name.replace("-", "_")](page)
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             error = traceback.format_exc()
         print(json.dumps([error, sorted(page.guide.not_run)]), flush=True)
 

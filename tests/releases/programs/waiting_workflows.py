@@ -54,7 +54,7 @@ async def branches(ctx, payload):
         return await gather(ctx, "b6")
 
     delays = (0, 0.1) if phase == "before" else (0.1, 0)
-    await asyncio.gather(*map(publish, ["b1", "b2"], delays))
+    await asyncio.gather(*map(publish, ["b1", "b2"], delays, strict=False))
     await ctx.apublish("child", ["b3"])
     done = [await asyncio.gather(named("b4"), named("b5")), await asyncio.create_task(unnamed())]
     done.append(await gather(ctx, "b7"))

@@ -199,7 +199,7 @@ def test_every_branch_stops_and_new_branches_may_undo(order: Order) -> None:
         try:
             await ctx.step("reserve", asyncio.to_thread, order.cancel, ctx)
             await asyncio.gather(branch(ctx, "charge"), branch(ctx, "ship"))
-        except (Cancelled, asyncio.CancelledError):
+        except Cancelled, asyncio.CancelledError:
             await asyncio.gather(branch(ctx, "refund"), branch(ctx, "release"))
             await ctx.apublish("do", "apologize")
             raise

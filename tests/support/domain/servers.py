@@ -34,7 +34,7 @@ class Server:
         self.enter()
         self.upkeep = PartUpkeep(self.name)
 
-    def enter(self) -> "Server":
+    def enter(self) -> Server:
         """From now on, the process acts as this server."""
         count_parts.this_process, deferred.unwritten = self._writer, self._unwritten
         return self

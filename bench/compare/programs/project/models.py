@@ -4,5 +4,5 @@ from django.db import models
 
 
 class Account(models.Model):
-    balance: "models.BigIntegerField[int, int]" = models.BigIntegerField()
-    objects: "models.Manager[Account]" = models.Manager()
+    balance: models.BigIntegerField[int, int] = models.BigIntegerField()
+    objects: models.Manager[Account] = models.Manager()

@@ -51,7 +51,7 @@ def run_all_now(
         with session.spinner("making tasks due"):
             # `as_of` is the server's time of the count. Passing it leaves out the tasks that have changed since then.
             result = run(as_of=counted.as_of)
-    except (OrbitError, KeyboardInterrupt):
+    except OrbitError, KeyboardInterrupt:
         session.warn("some tasks may already be due; run the command again for the rest")
         raise
     _show(f"{tasks} matched: {result.made_due} made due", result)

@@ -102,7 +102,7 @@ def _credentials(credentials: Credentials) -> Finding:
 def _node(credentials: Credentials) -> Iterator[Finding]:
     try:
         response = _get(credentials, "/readyz")
-    except (ConfigError, httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
+    except ConfigError, httpx2.InvalidURL, ValueError:  # their messages may quote a proxy's password
         fix = f"check {URL_VARIABLE}, HTTP_PROXY, HTTPS_PROXY and ALL_PROXY for typos and carriage returns"
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
         return

@@ -35,7 +35,7 @@ class OrbitCeleryConfig(AppConfig):
         register(database_checks.check_database, Tags.database)
         register(checks.check_libraries, Tags.compatibility)
 
-    def orbit_library(self, alias: str) -> "TaskLibrary | None":
+    def orbit_library(self, alias: str) -> TaskLibrary | None:
         """Return the Celery tasks for a starting worker of the backend `alias`, unless another backend carries them."""
         from orbit_sdk.contrib.celery.project import orbit_backend
         from orbit_sdk.contrib.celery.worker.library import CeleryTasks

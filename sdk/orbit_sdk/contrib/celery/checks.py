@@ -181,7 +181,7 @@ def _check_unused_options(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Ch
 def _is_rate(value: object) -> bool:
     try:
         return bool(rate(value) >= 0)
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return False
 
 

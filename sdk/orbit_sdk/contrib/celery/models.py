@@ -3,20 +3,18 @@
 The tables are in the outbox's database. Times are seconds since the epoch, so that USE_TZ does not affect them.
 """
 
-from __future__ import annotations
-
 import time
-from typing import TypeAlias, TypeVar
+from typing import TypeVar
 
 from django.apps import apps
 from django.db import models, router
 
 # Without a settings module mypy cannot infer the types of fields.
-Text: TypeAlias = "models.Field[str, str]"
-OptionalText: TypeAlias = "models.Field[str | None, str | None]"
-Integer: TypeAlias = "models.Field[int, int]"
-Seconds: TypeAlias = "models.Field[float, float]"
-Flag: TypeAlias = "models.Field[bool, bool]"
+type Text = models.Field[str, str]
+type OptionalText = models.Field[str | None, str | None]
+type Integer = models.Field[int, int]
+type Seconds = models.Field[float, float]
+type Flag = models.Field[bool, bool]
 M = TypeVar("M", bound=models.Model)
 
 
@@ -45,7 +43,7 @@ UNFINISHED = (State.WAITING, State.RUNNING)
 class Delivery(models.Model):
     """One Celery message, with its retries and replays.
 
-    The row is written together with the message's outbox entry, and is deleted when its task has succeeded or is pruned.
+    The row is written with the message's outbox entry, and is deleted when its task has succeeded or is pruned.
     """
 
     reference: Text = models.CharField(max_length=32, primary_key=True, help_text="of the outbox entry")

@@ -31,7 +31,7 @@ def orbit_level(app: Celery, priority: int | str) -> int:
     """Convert a message's priority, which is 0 if its call has none. Raises ConfigError."""
     try:
         level = max(0, min(int(priority), AGED_PRIORITY_MAX))  # 0 to 9
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(f"priority must be an integer, not {priority!r}") from None
     order = priority_order(app)
     if level and order is None:

@@ -5,7 +5,6 @@ Django does that only between requests, and beat or a script may send tasks for 
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from django.apps import apps
 from django.db import Error as DatabaseError
@@ -14,7 +13,6 @@ from django.db import connections
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.worker.databases.guard import sparing_first_check
 
-T = TypeVar("T")
 _UNDEFINED = ("42P01", "42703", 1146, 1054)  # the codes for a missing table or column, in PostgreSQL and in MySQL
 _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")
 
@@ -22,7 +20,7 @@ _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named"
 # A worker tests the connection once in each task, before the first query. A `delay()` must not use up that test, or the
 # task's own first query would go untested.
 @sparing_first_check()
-def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
+def reconnecting[T](function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
     """Call `function`. If the connection turns out to be lost outside a transaction, try once more on a new one.
 
     The second try calls `repeat`, if it is given, which can allow for a first try that has committed.

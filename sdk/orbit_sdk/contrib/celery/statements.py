@@ -4,15 +4,13 @@ The ORM takes longer to build them than a short task runs. They all use the outb
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.contrib.celery.models import Delivery, Revocation
 from orbit_sdk.contrib.django.outbox import entries
-
-M = TypeVar("M", bound=models.Model)
 
 
 def insert(row: models.Model) -> None:
@@ -25,7 +23,7 @@ def insert(row: models.Model) -> None:
         cursor.execute(f"INSERT INTO {row._meta.db_table} ({columns}) VALUES ({placeholders})", values)
 
 
-def find(model: type[M], key: str) -> M | None:
+def find[M: models.Model](model: type[M], key: str) -> M | None:
     """Return the row with this primary key, or None. On MySQL, its boolean fields are 0 and 1."""
     connection = connections[entries.database()]
     columns = ", ".join(map(connection.ops.quote_name, _columns(model)))

@@ -70,7 +70,7 @@ def activated_if_possible(request: Request) -> Iterator[None]:
     with ExitStack() as stack:
         try:
             stack.enter_context(activated(request))
-        except (OperationalError, InterfaceError):  # The caller tries again after an outage.
+        except OperationalError, InterfaceError:  # The caller tries again after an outage.
             raise
         except Exception:  # A middleware can raise anything.
             _log.exception("The tenant of task %s cannot be activated for its hooks.", request.id)

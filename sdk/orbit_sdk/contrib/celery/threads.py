@@ -9,20 +9,18 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import cache
-from typing import TypeVar
 
 from django.db import OperationalError, close_old_connections, connections
 
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
-T = TypeVar("T")
 _LOCKED = (
     "In an event loop, Orbit writes through a second connection, and SQLite allows one writer. To use the open "
     "transaction, make the call with sync_to_async(). In a test, you can also use TransactionTestCase."
 )
 
 
-def outside_event_loop(function: Callable[[], T]) -> T:
+def outside_event_loop[T](function: Callable[[], T]) -> T:
     if not is_in_event_loop() or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         return function()
     return _executor(os.getpid()).submit(copy_context().run, _like_a_request, function).result()
@@ -34,7 +32,7 @@ def _executor(pid: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(thread_name_prefix="orbit-celery")
 
 
-def _like_a_request(function: Callable[[], T]) -> T:
+def _like_a_request[T](function: Callable[[], T]) -> T:
     """Call `function`, and close old connections before and after it, as Django does around a request."""
     with _without_pools():
         close_old_connections()

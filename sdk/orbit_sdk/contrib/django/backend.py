@@ -175,7 +175,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         error = ConfigError(f"SUBMIT_SECONDS must be a number of seconds, 0 or more, not {given!r}")
         try:
             seconds = float(given)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise error from None
         if not seconds >= 0:  # also NaN
             raise error

@@ -162,7 +162,7 @@ def check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMess
         )
 
 
-def _check_task_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_task_options(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report the names in options and settings that refer to no task."""
     backend = project.backend
     for path, task in project.tasks.items():
@@ -178,7 +178,7 @@ def _check_task_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
         )
 
 
-def _check_limited_queues(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_limited_queues(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report unknown names in QUEUE_LIMITS. A misspelled name would leave the intended queue without limits."""
     try:
         limited = declared_limits(project.backend.options)
@@ -193,7 +193,7 @@ def _check_limited_queues(project: "ProjectTasks") -> Iterator[CheckMessage]:
         )
 
 
-def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_outcome_options(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report what cannot be checked at import: the database of `atomic`, and a dotted path in `reconcile`."""
     from orbit_sdk.contrib.django.atomic.databases import database_of, require_migration
 
@@ -210,7 +210,7 @@ def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
             yield Error(f"{name}: {error}", id="orbit_sdk.E003")
 
 
-def _check_followers(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_followers(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report an `on_failure` that is not a task, and a follow-up task that cannot take its arguments."""
     from orbit_sdk.app.follow_ups import signature_warnings
     from orbit_sdk.contrib.django.defining.followers import follower_of, task_signature  # needs a tasks library
@@ -235,7 +235,7 @@ def _check_followers(project: "ProjectTasks") -> Iterator[CheckMessage]:
             yield Warning(warning, hint=f"Give it the same parameters, followed by {added}.", id="orbit_sdk.W014")
 
 
-def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report scheduled tasks whose key functions need arguments, which a cron or interval schedule does not give."""
     tasks = [(path, options_of(task, project.backend), task_parameters(task)) for path, task in project.tasks.items()]
     tasks += [(task.name, task.options, task._parameters) for app in project.apps for task in app.tasks.values()]
@@ -251,7 +251,7 @@ def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
             )
 
 
-def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_named_schedules(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report each `Schedule` that cannot be converted to the API's form (a plan), by trying to convert it."""
     from orbit_sdk.app.schedules import plan_of
 
@@ -272,7 +272,7 @@ def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
             yield Warning(f"{name}: {error}", hint=hint, id="orbit_sdk.W013")
 
 
-def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_submissions(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report tasks that Orbit would refuse. These are warnings, because a call can set other options."""
     from orbit_sdk.app.sending import policy_of_app
 
@@ -297,7 +297,7 @@ def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:
                 yield Warning(f"{app_task.name}: {error}", id="orbit_sdk.W015")
 
 
-def _check_execution(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_execution(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report middleware that cannot be loaded, and names that two tasks claim."""
     from orbit_sdk.contrib.django.worker.execution import configuration_errors
 
@@ -305,7 +305,7 @@ def _check_execution(project: "ProjectTasks") -> Iterator[CheckMessage]:
         yield Error(f"TASKS[{project.backend.alias!r}]: {problem}", id="orbit_sdk.E001")
 
 
-def _check_worker(project: "ProjectTasks") -> Iterator[CheckMessage]:
+def _check_worker(project: ProjectTasks) -> Iterator[CheckMessage]:
     """Report what would stop a worker from starting. These are warnings, because the web process still works."""
     from orbit_sdk.worker.handling.handlers import Handlers
 
@@ -320,7 +320,7 @@ def _check_worker(project: "ProjectTasks") -> Iterator[CheckMessage]:
         yield Warning(f"TASKS[{project.backend.alias!r}]: a worker cannot start: {problem}", id="orbit_sdk.W010")
 
 
-def _backends() -> list["OrbitBackend"]:
+def _backends() -> list[OrbitBackend]:
     if not getattr(settings, "TASKS", None):
         return []  # The project uses only the outbox.
     from orbit_sdk.contrib.django.backend import OrbitBackend

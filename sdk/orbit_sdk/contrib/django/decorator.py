@@ -1,7 +1,7 @@
 """Defines the `task` decorator, which accepts Orbit's options on every supported version of Django."""
 
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Unpack, overload
 
 from django.tasks.backends.base import BaseTaskBackend
 
@@ -13,10 +13,6 @@ from orbit_sdk.tasks.options import DefinitionOptions
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.task_types import ContextDecorator, ContextTask, Decorator, Task
 
-P = ParamSpec("P")
-R = TypeVar("R")
-C = TypeVar("C")
-
 
 class DecoratorOptions(DefinitionOptions, total=False):
     """The keywords of `task`, except `takes_context`, which changes the task's type."""
@@ -27,39 +23,39 @@ class DecoratorOptions(DefinitionOptions, total=False):
 
 
 @overload
-def task(
+def task[**P, R](
     function: Callable[P, Coroutine[Any, Any, R]],
     *,
     takes_context: Literal[False] = False,
     **options: Unpack[DecoratorOptions],
-) -> "Task[P, R]": ...
+) -> Task[P, R]: ...
 @overload
-def task(
+def task[**P, R](
     function: Callable[P, R], *, takes_context: Literal[False] = False, **options: Unpack[DecoratorOptions]
-) -> "Task[P, R]": ...
+) -> Task[P, R]: ...
 @overload
-def task(
+def task[C, **P, R](
     function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]],
     *,
     takes_context: Literal[True],
     **options: Unpack[DecoratorOptions],
-) -> "ContextTask[C, P, R]": ...
+) -> ContextTask[C, P, R]: ...
 @overload
-def task(
+def task[C, **P, R](
     function: Callable[Concatenate[C, P], R], *, takes_context: Literal[True], **options: Unpack[DecoratorOptions]
-) -> "ContextTask[C, P, R]": ...
+) -> ContextTask[C, P, R]: ...
 @overload
 def task(
     function: None = None, *, takes_context: Literal[False] = False, **options: Unpack[DecoratorOptions]
-) -> "Decorator": ...
+) -> Decorator: ...
 @overload
 def task(
     function: None = None, *, takes_context: Literal[True], **options: Unpack[DecoratorOptions]
-) -> "ContextDecorator": ...
+) -> ContextDecorator: ...
 @overload
 def task(
     function: None = None, *, takes_context: bool, **options: Unpack[DecoratorOptions]
-) -> "Callable[[Callable[..., object]], Task[..., Any]]": ...
+) -> Callable[[Callable[..., object]], Task[..., Any]]: ...
 
 
 def task(

@@ -117,7 +117,7 @@ class _Calls:
             return Definition()
         return submissions.definition_of(self._task, self._options)
 
-    def _note_written(self, written: "Written") -> None:
+    def _note_written(self, written: Written) -> None:
         from orbit_sdk.contrib.django.outbox.tags import tags_in
 
         for result, earlier in zip(self.results, written.earlier, strict=True):

@@ -49,7 +49,7 @@ class HeartbeatFile:
         try:
             # A time in the future, after a change of the clock, must not count as fresh for long.
             return abs(time.time() - self._path.stat().st_mtime)
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             return math.inf
 
     def has_stopped(self, seconds: float) -> bool:

@@ -4,10 +4,8 @@ The outbox stores submissions, cancels and signals, which are committed together
 sends them to Orbit afterwards. The other tables are the bookkeeping of the project's workers.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from django.db import models
 
@@ -15,9 +13,9 @@ from orbit_sdk.shared.outbox import old_rows
 from orbit_sdk.shared.outbox.rows import CANCEL_REFUSED
 
 # Without a settings module mypy cannot infer the types of fields.
-Text: TypeAlias = "models.Field[str, str]"
-OptionalText: TypeAlias = "models.Field[str | None, str | None]"
-Timestamp: TypeAlias = "models.Field[datetime, datetime]"
+type Text = models.Field[str, str]
+type OptionalText = models.Field[str | None, str | None]
+type Timestamp = models.Field[datetime, datetime]
 
 
 class OutboxState(models.TextChoices):

@@ -6,8 +6,7 @@ under TYPE_CHECKING: at run time, `orbit_sdk.contrib.django` exports the real cl
 """
 
 # mypy: disable-error-code="assignment, empty-body, misc, override"
-
-from __future__ import annotations
+# ruff: noqa: UP046 (Checkers would infer that the return type is invariant.)
 
 from collections.abc import Callable, Coroutine
 from datetime import datetime

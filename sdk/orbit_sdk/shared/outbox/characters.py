@@ -3,16 +3,14 @@
 import json
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 _MYSQL_CODES = (1267, 1270, 1300, 1366, 3854, 3988)  # mixed collations, invalid strings and failed conversions
 _UNTRANSLATABLE = "22P05"  # on PostgreSQL
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
 
-ResultT = TypeVar("ResultT")
 
-
-def with_storable_text(execute: Callable[..., ResultT], statement: str, *values: Any) -> ResultT:
+def with_storable_text[ResultT](execute: Callable[..., ResultT], statement: str, *values: Any) -> ResultT:
     """Run a statement that stores an error's message. If the database lacks a character, escape the texts."""
     try:
         return execute(statement, *values)

@@ -84,7 +84,7 @@ class Position(NamedTuple):
     number: int
     written_at: int
 
-    def precedes(self, other: "Position | None") -> bool:
+    def precedes(self, other: Position | None) -> bool:
         """Whether this row was written before the other, to the same outbox.
 
         Numbers are used again after a restore of the project's database. Such a row is recognized by its later time.

@@ -33,7 +33,7 @@ class _Place(NamedTuple):
     # is dated in the future until the earlier callbacks have run, so it can become due at any moment.
     awaits_callback: bool
 
-    def can_go_with(self, first: "_Place") -> bool:
+    def can_go_with(self, first: _Place) -> bool:
         """Return whether the entry can be sent in one request with the first entry of its sequence.
 
         Both must have the same queue. Orbit treats an item of a deleted queue as permanently refused, and continues

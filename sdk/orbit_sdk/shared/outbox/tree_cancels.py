@@ -31,7 +31,7 @@ class CancelRequest(NamedTuple):
     calls: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
 
-    def combined_with(self, later: "CancelRequest") -> "CancelRequest":
+    def combined_with(self, later: CancelRequest) -> CancelRequest:
         """Return one request that covers both cancels. It has the reason of the first."""
         both = (self, later)
         means_task = any(not request.calls and not request.tags for request in both)

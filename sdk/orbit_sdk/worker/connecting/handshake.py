@@ -206,7 +206,7 @@ def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
     try:
         envelope = json.loads(refusal.response.body or b"")
         return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 
@@ -215,6 +215,6 @@ class _Connect(connect):
         """Return the URL to follow, or `exc` to refuse a redirect that is invalid or leads to a login page."""
         try:
             target = super().process_redirect(exc)
-        except (exceptions.InvalidURI, LookupError, ValueError):
+        except exceptions.InvalidURI, LookupError, ValueError:
             return exc
         return target if isinstance(target, str) and not is_login_page(target) else exc

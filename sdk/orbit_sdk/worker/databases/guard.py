@@ -75,7 +75,7 @@ def guard_new_connections(connections: Any) -> None:
     connections.create_connection = create_connection
 
 
-def guard_of(connection: Any) -> "Guard | None":
+def guard_of(connection: Any) -> Guard | None:
     """Return the connection's guard, which the first call installs. SQLite and the server's own backends need none."""
     if connection.vendor not in drivers.VENDORS:
         return None
@@ -163,7 +163,7 @@ def failure_behind(error: BaseException) -> Failure | None:
     return getattr(error.__cause__, "orbit_failure", None)
 
 
-def _guards() -> list["Guard"]:
+def _guards() -> list[Guard]:
     known = sys.modules["django.db"].connections.all(initialized_only=True)
     wrappers = [connection.wrap_database_errors for connection in known]
     return [wrapper for wrapper in wrappers if isinstance(wrapper, Guard)]

@@ -9,8 +9,6 @@ If the database is unavailable, the task is *postponed*: its attempt ends with `
 after a pause.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -159,7 +157,7 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
     """
     try:
         return records.run(work, function)
-    except (RecordUnavailable, ChildrenDelayed):
+    except RecordUnavailable, ChildrenDelayed:
         raise
     except Exception:
         if work.ctx.attempt <= 1:

@@ -1,11 +1,9 @@
 """Submits the child tasks of a handler, for `Context`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from orbit_sdk.errors import IdempotencyConflict, OrbitError
 from orbit_sdk.models import attempt_scope
@@ -20,8 +18,6 @@ from orbit_sdk.worker.workflows.gathering import Gather
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.steps import Steps
 from orbit_sdk.worker.workflows.work import Call, Work
-
-T = TypeVar("T")
 
 
 class CancellableParent(Parent, Protocol):
@@ -120,7 +116,7 @@ class _Publication:
         return call_publisher(self.parent, self.parent._require_publisher().find, key)
 
 
-def call_publisher(parent: CancellableParent, send: Callable[..., T], *args: Any) -> T:
+def call_publisher[T](parent: CancellableParent, send: Callable[..., T], *args: Any) -> T:
     """Return `send(*args)`. If Orbit stays unreachable for an attempt that was asked to stop, raise Cancelled.
 
     After a cancel or a deadline, Orbit does not retry a failed attempt. The connection error would then fail the task.

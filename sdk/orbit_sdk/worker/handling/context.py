@@ -4,8 +4,6 @@ The private members of `Context` are hidden from handlers, but the rest of the w
 integrations reach them through `AttemptState`. The logic of steps and waits is in `workflows/steps.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -3,8 +3,6 @@
 The handler may run several at once, return while one is still running, or forget to await one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Coroutine

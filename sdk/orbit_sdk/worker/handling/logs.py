@@ -52,7 +52,7 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
             with errors_printed("writing to the task's log"), self._masking():
                 try:
                     message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()
-                except (TypeError, ValueError, KeyError):  # `logging` itself reports invalid format arguments.
+                except TypeError, ValueError, KeyError:  # `logging` itself reports invalid format arguments.
                     message = f"{msg} {args}"
                 self._write(_line(level, message, error))
         with errors_printed("a log handler"), self._masking():

@@ -1,7 +1,5 @@
 """Defines `ctx.task`: the task as the server described it in its offer to the worker."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime

@@ -142,7 +142,7 @@ class _JsonLines:
 def _is_json_line(text: str) -> bool:
     try:
         return text.startswith("{") and "\n" not in text and isinstance(json.loads(text), dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -16,6 +16,6 @@ def errors_printed(action: str, *, also: type[BaseException] = Exception) -> Ite
     """
     try:
         yield
-    except (Exception, SystemExit, also):
+    except Exception, SystemExit, also:
         with suppress(Exception):  # standard error is the last place to report to
             sys.stderr.write(f"orbit: {action} failed; the worker continues\n{masked(traceback.format_exc())}")

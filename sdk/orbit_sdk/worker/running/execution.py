@@ -36,7 +36,7 @@ def execute(
     return contextvars.copy_context().run(_execute, handler, context, ending)
 
 
-def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
+def _execute(handler: Handler, context: Context, ending: _Ending) -> Report:
     writer.set(context._write_log)
     # The client needs the attempt, to mark its submissions as possible repeats if Orbit was restored from a backup.
     attempt_scope.begin(context.fencing_token, context.task.origin)

@@ -97,7 +97,7 @@ class Pool:
             if context.cancelled:  # while the child was starting
                 return Report("CANCELED")
             return child.run(job, context, attempt, lambda: self.credentials, note_outcome)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             child.end()
             ending = "was stopped by its worker's shutdown" if self._is_closed else child.describe_exit()
             message = f"the process that ran the task {handler.name} {ending}"

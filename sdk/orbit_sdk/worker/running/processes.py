@@ -257,7 +257,7 @@ class _JobRunner:
                 if context is not None and self._running is not None:
                     self._watch_lease(context, lease_ends_at, worker_knows=cancel_reason == "LEASE_LOST")
                 message = self._pipe.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 _exit_with_descendants()  # The worker has exited or has closed this child's pipe.
             except BaseException as error:  # Unpickling a job imports its handler's module, which has failed.
                 reason = f"the handler cannot be loaded in its process: {error}"

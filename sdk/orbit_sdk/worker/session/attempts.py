@@ -1,7 +1,5 @@
 """Defines what a worker knows about one attempt, from its offer until the server has acknowledged its result."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Mapping, Sequence

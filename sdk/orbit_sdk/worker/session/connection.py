@@ -41,7 +41,7 @@ class Connection:
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.
 
     @classmethod
-    def opened(cls, now: float, capacity: int) -> "Connection":
+    def opened(cls, now: float, capacity: int) -> Connection:
         return cls(
             state=ConnectionState.CONNECTING,
             hello_sent_at=now,

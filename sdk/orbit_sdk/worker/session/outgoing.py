@@ -6,14 +6,11 @@ Each `…_frames` method returns what `Requests` has room for, and leaves the re
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import TypeVar
 
 from orbit_sdk.limits import MESSAGE_ITEMS_MAX
 from orbit_sdk.shared.worker_frames import Drain, Finish, Log, Release, Start, Step
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.messages import WINDOW_BYTES, Requests, finish_item, log_item, release_item, start_item
-
-T = TypeVar("T")
 
 _LOG_ROUND_SECONDS = 1.0  # How often the log lines of running attempts are sent.
 _LOG_ITEMS_PER_FRAME = 2  # Two items of the maximum size fit into a frame, even when every character is escaped.
@@ -128,5 +125,5 @@ class Outgoing:
                 yield self.logs.pop(attempt_id)
 
 
-def take_batch(queue: deque[T]) -> list[T]:
+def take_batch[T](queue: deque[T]) -> list[T]:
     return [queue.popleft() for _ in range(min(MESSAGE_ITEMS_MAX, len(queue)))]

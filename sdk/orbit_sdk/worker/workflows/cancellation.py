@@ -8,8 +8,6 @@ Work counts as *undoing* if the task's code has noticed the cancel:
 - It is inside a step or an asyncio task that began in one of these ways.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

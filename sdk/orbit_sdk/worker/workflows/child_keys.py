@@ -4,8 +4,6 @@ The handler's own calls have a fixed order, so they are numbered. The order of c
 the key of such a call is derived from the child itself.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator

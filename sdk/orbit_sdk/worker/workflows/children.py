@@ -3,12 +3,10 @@
 A child is given as a handler's name with a payload, or as an App task or a Django task with arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial, singledispatch
-from typing import Any, Protocol, TypeAlias, TypedDict
+from typing import Any, Protocol, TypedDict
 
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import InvalidRequest
@@ -18,7 +16,7 @@ from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
 
-TaskDefinition: TypeAlias = Any
+type TaskDefinition = Any
 
 
 class Parent(Caller, Protocol):

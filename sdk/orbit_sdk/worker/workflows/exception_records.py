@@ -24,7 +24,7 @@ class ExceptionRecord(TypedDict):
     args: list[object]
     attributes: dict[str, object]
     objects: dict[str, dict[str, int]]  # The integer members of the other attributes, such as a response's status code.
-    members: list["ExceptionRecord"]
+    members: list[ExceptionRecord]
     is_complete: bool  # whether every argument and attribute comes back unchanged
 
 

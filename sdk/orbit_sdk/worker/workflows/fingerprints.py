@@ -3,8 +3,6 @@
 Two children are *equal* if they have the same handler, versions and payload. Options such as the priority do not count.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 3. `_outcomes` reads the children's outcomes. If one has not ended, the task is suspended again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
@@ -35,8 +35,6 @@ from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.workflows import full_errors
-
-T = TypeVar("T")
 
 RETRY_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
 
@@ -183,7 +181,7 @@ class ChildPublisher:
         """Return the child with this idempotency key, or None if there is none that the credential may read."""
         try:
             return _retry_until_known(partial(task_with_payload, self.client, reference_of(key)))
-        except (NotFound, PermissionDenied):
+        except NotFound, PermissionDenied:
             return None
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
@@ -227,7 +225,7 @@ class ChildPublisher:
 
 
 @without_retries()  # The client's own retries are off, because this loop replaces them.
-def _retry_until_known(request: Callable[[], T]) -> T:
+def _retry_until_known[T](request: Callable[[], T]) -> T:
     """Retry a request while its outcome is unknown, so that a server's restart does not fail the parent."""
     backoff: RetryBackoff | None = None
     while True:

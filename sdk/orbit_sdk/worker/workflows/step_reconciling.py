@@ -87,5 +87,5 @@ def _find(path: str) -> object:
         return None
     try:
         return resolve_name(path)
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return None

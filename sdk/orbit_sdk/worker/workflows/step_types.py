@@ -8,7 +8,7 @@ an error, and is not mistaken for `once`.
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Concatenate, Never, ParamSpec, Protocol, TypeAlias, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, Concatenate, Never, ParamSpec, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 P = ParamSpec("P")
 Ts = TypeVarTuple("Ts")
@@ -19,7 +19,7 @@ D = TypeVar("D")
 
 # Nobody passes the callable in this union. It only makes mypy infer A from the step's function before it looks at the
 # argument, so that a literal argument can match a TypedDict, or a list of a wider type.
-Arg: TypeAlias = A | Callable[[A], Never]
+type Arg[A] = A | Callable[[A], Never]
 Refused = type[BaseException] | tuple[type[BaseException], ...]
 Reconcile = Callable[..., object] | None
 After = float | timedelta | None

@@ -76,5 +76,5 @@ def _return_annotation(function: Callable[..., object]) -> object:
         return function
     try:
         return annotations_of(function, STANDARD_NAMES)["return"]
-    except (TypeError, ValueError):  # Some built-in functions have no signature.
+    except TypeError, ValueError:  # Some built-in functions have no signature.
         return Any

@@ -7,8 +7,6 @@ A backoff, a snooze and a hand-back suspend the task as a wait does. When one br
 others must not begin anything new (see `raise_if_handed_back`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading
@@ -129,7 +127,7 @@ class Steps:
         self._handler_task = current_task()
         try:
             return await handler
-        except (asyncio.CancelledError, BaseExceptionGroup):
+        except asyncio.CancelledError, BaseExceptionGroup:
             self.raise_if_handed_back()
             raise
         finally:

@@ -3,8 +3,6 @@
 Deadlines are recorded, so that every attempt sees the same ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
 from datetime import datetime, timedelta

@@ -113,7 +113,7 @@ def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
     for _ in range(_RATE_LIMIT_RACES_MAX):
         try:
             return _move_once(items, wait=wait)
-        except (starting.BudgetConflict, KeyLimit):  # the rate of a queue or application, or that of a fairness key
+        except starting.BudgetConflict, KeyLimit:  # the rate of a queue or application, or that of a fairness key
             continue
     # Every race was lost. Tasks with a rate limit are answered LIMITED, so that the others can start.
     return _move_once(items, wait=wait, refuse_rate_limited=True)

@@ -22,7 +22,7 @@ _Starts = dict[str, dict[tuple[int, int], dict[int, int]]]  # queue -> (lane, ha
 _COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
 
 
-def current() -> "IndexBookmarks | None":
+def current() -> IndexBookmarks | None:
     """Returns the bookmarks, or None unless an old snapshot keeps dead rows in the index."""
     return bookmarks.place("task_to_claim", _scanned)
 

@@ -16,7 +16,7 @@ Read = Generator[Sequence[Query], list[list[tuple[Any, ...]]], T]
 _READS_PER_PACKET = 100  # keeps a packet within the database's size limit
 
 
-def run_together(tx: Tx, reads: Sequence[Read[T]]) -> list[T]:
+def run_together[T](tx: Tx, reads: Sequence[Read[T]]) -> list[T]:
     """Runs the reads, and returns their results in the order in which they end. Each must yield at least once."""
     results: list[T] = []
     waiting = [(read, next(read)) for read in reads]

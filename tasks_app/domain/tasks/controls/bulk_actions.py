@@ -51,7 +51,7 @@ class Report:
         failure = self.failure
         return failure is not None and (isinstance(failure, Unavailable) or is_database_unavailable(failure))
 
-    def complete(self) -> "Report":
+    def complete(self) -> Report:
         """Returns the report, or raises its failure."""
         if self.failure is not None:
             raise self.failure

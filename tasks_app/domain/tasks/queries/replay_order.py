@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
@@ -12,8 +12,6 @@ from tasks_app.models import Task
 from tasks_app.states import TaskState
 
 IDS_PER_QUERY: Final = 500
-
-T = TypeVar("T")
 
 
 def children_first(tx: Tx, task_ids: Sequence[str]) -> list[str]:
@@ -40,7 +38,7 @@ def first_dead_child(tx: Tx, task_id: str) -> str | None:
     return None
 
 
-def in_batches(items: Sequence[T], size: int = IDS_PER_QUERY) -> Iterator[Sequence[T]]:
+def in_batches[T](items: Sequence[T], size: int = IDS_PER_QUERY) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
 
 

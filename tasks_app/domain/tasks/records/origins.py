@@ -24,7 +24,7 @@ def new_origin(namespace_id: str, operation: str, key: str, now_us: int) -> str:
     return f"{_digest(namespace_id, operation, key)}:{now_us // US_PER_SECOND}"
 
 
-def child_origin(parent: "TaskRow", key: str, handler: str, payload: str) -> str | None:
+def child_origin(parent: TaskRow, key: str, handler: str, payload: str) -> str | None:
     """Returns the origin of a child whose idempotency key contains its parent's id, and None for any other child.
 
     A parent that is submitted again after a restore gets a new id, so the digest uses the parent's origin in place of

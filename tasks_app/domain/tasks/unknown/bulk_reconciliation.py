@@ -35,7 +35,7 @@ def resolve(
         check = partial(_require_suitable, task, decision)
         try:
             reconcile(principal, task_id, Verdict(decision, reason), revision=revision, actor=actor, check=check)
-        except (FailedPrecondition, RevisionConflict):
+        except FailedPrecondition, RevisionConflict:
             is_unchanged = own.filter(revision=revision).exists()
             if is_unchanged:
                 raise

@@ -217,7 +217,7 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:
             return None
     try:
         until = None if text is None else datetime.fromisoformat(text).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     last = records.get(f"{step.name}:over")
     received = [records[SIGNAL_PREFIX + name] for name in signals if SIGNAL_PREFIX + name in records]

@@ -103,7 +103,7 @@ class Cancellations:
         """Returns the tasks at the start of the list that were handled, up to the first UNFINISHED or unreached one."""
         return list(takewhile(lambda task_id: self.outcomes.get(task_id) not in (None, Outcome.UNFINISHED), task_ids))
 
-    def update(self, later: "Cancellations") -> None:
+    def update(self, later: Cancellations) -> None:
         self.outcomes |= later.outcomes
         self.errors |= later.errors
         self.descendants += later.descendants

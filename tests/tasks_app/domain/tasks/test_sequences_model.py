@@ -43,7 +43,7 @@ class ModelTask:
     halts: bool
     state: S
     offer: Offer | None = None
-    took_place_of: "ModelTask | None" = None
+    took_place_of: ModelTask | None = None
     is_replayed: bool = False
 
 

@@ -118,7 +118,7 @@ def call_hook(hook: Callable[..., object], *args: object, **kwargs: object) -> N
     try:
         with project_statements():  # The time limit for Orbit's own statements does not apply.
             hook(*args, **kwargs)
-    except (Exception, SystemExit):
+    except Exception, SystemExit:
         _log.exception("A hook or errback failed after its task's outcome was stored.")
 
 

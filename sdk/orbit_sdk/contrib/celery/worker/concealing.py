@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from celery.worker.request import Request
 
@@ -21,8 +21,6 @@ from orbit_sdk.shared.celery_calls import REPRS, signatures_in
 from orbit_sdk.worker.reporting.masking.scopes import also_masking, masked, masked_json, masks_logging
 from orbit_sdk.worker.reporting.masking.values import values_in
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _CANVAS = ("chain", "chord", "callbacks", "errbacks")  # the members of a request that carry later calls
 
 
@@ -51,7 +49,7 @@ def concealing(request: Request) -> Iterator[None]:
         yield
 
 
-def concealed(function: Callable[Concatenate[Request, P], T]) -> Callable[Concatenate[Request, P], T]:
+def concealed[**P, T](function: Callable[Concatenate[Request, P], T]) -> Callable[Concatenate[Request, P], T]:
     """Decorate a function whose first argument is a request, so that it runs inside `concealing`, with its tenant."""
 
     @wraps(function)

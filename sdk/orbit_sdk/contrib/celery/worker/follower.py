@@ -203,7 +203,7 @@ class Follower:
         entry_ids, claimed_until = self._batches.popleft()
         try:
             mass_cancels.settle(self._app, self._client, list(entry_ids.values()), claimed_until)
-        except (Exception, SystemExit):  # Backends can raise anything.
+        except Exception, SystemExit:  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
         bulk.change(entry_ids, partial(_end_claim, claimed_until))
@@ -250,7 +250,7 @@ class Follower:
             return
         try:
             next_check = Settlement(self._app, self._client, delivery).run()
-        except (Exception, SystemExit):  # Hooks and backends can raise anything, and other tasks must not wait.
+        except Exception, SystemExit:  # Hooks and backends can raise anything, and other tasks must not wait.
             _log.exception("Celery's result of task %s cannot be updated yet.", delivery.task_id or reference)
             release_connections()
             self._lease.record_failure()  # Another instance may be able to reach the result backend.

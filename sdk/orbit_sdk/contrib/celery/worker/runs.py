@@ -98,7 +98,7 @@ class Run(Trace):
             if self._options.atomic:
                 return self._call_atomic(self._options.atomic, call_with_limits)
             return call_with_limits()
-        except (TaskPredicate, Fail):  # Celery's Retry, Ignore and Reject, and Orbit's Fail, already say what follows.
+        except TaskPredicate, Fail:  # Celery's Retry, Ignore and Reject, and Orbit's Fail, already say what follows.
             raise
         except Exception as error:
             if self._retries_failures:

@@ -104,7 +104,7 @@ class Trace(abc.ABC):
                     self._end_without_backend(state, error)
         except _NotCommitted:
             pass  # `is_committed` tells the caller.
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             if not self.is_committed:
                 raise
             _log.exception("A hook of task %s failed after its outcome was stored.", self._request.id)

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 _cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)  # The cache has room for as many tasks as one worker can have.
 
 
-def types_of(task: "DjangoTask") -> CallTypes:
+def types_of(task: DjangoTask) -> CallTypes:
     """Return the converter for the task's arguments and return value."""
     return _cached_types(task.func, takes_context=task.takes_context, decimals_are_json=False)
 
 
-def encoded(task: "DjangoTask", call: Call) -> Call:
+def encoded(task: DjangoTask, call: Call) -> Call:
     """Return the call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
     try:
         # `payload` returns the converted `args` and `kwargs`, and `typed` if any argument needed converting.
@@ -32,7 +32,7 @@ def encoded(task: "DjangoTask", call: Call) -> Call:
         raise TypeError(f"{task.module_path}: {str(error).removeprefix('payload.')}") from None
 
 
-def restore_arguments(result: "TaskResult", call: Call, *, must_fit: bool = False) -> None:
+def restore_arguments(result: TaskResult, call: Call, *, must_fit: bool = False) -> None:
     """Give the result's arguments their annotated types again, in place. The result was built from `call`.
 
     An argument that does not fit its annotation stays JSON. With `must_fit`, it raises Fail instead.

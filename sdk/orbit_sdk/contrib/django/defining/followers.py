@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from orbit_sdk.contrib.django.compat import DjangoTask
 
 
-def follower_of(task: "DjangoTask", option: str, backend: HasOptions) -> OrbitTask | None:
+def follower_of(task: DjangoTask, option: str, backend: HasOptions) -> OrbitTask | None:
     """Return the task that the option names, if the task has it. Raises ConfigError."""
     wanted = getattr(options_of(task, backend), option)  # a task, its dotted path or None
     if wanted is None:
@@ -25,5 +25,5 @@ def follower_of(task: "DjangoTask", option: str, backend: HasOptions) -> OrbitTa
     return None if follower.module_path == task.module_path and option == ON_FAILURE else follower
 
 
-def task_signature(task: "DjangoTask") -> Signature:
+def task_signature(task: DjangoTask) -> Signature:
     return signature_of(task.func, takes_context=task.takes_context)

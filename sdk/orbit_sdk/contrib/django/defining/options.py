@@ -32,7 +32,7 @@ class InvalidSetting(ConfigError):
     """`DEFAULTS` or `TASK_OPTIONS` is invalid, whichever task it is applied to."""
 
 
-def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOptions:
+def options_of(task: DjangoTask, backend: HasOptions | None = None) -> TaskOptions:
     """Return the options in effect: those of the decorator or `.using()`, then `TASK_OPTIONS`, then `DEFAULTS`.
 
     The settings are those of `backend`, by default the task's own. Raises ConfigError.
@@ -46,7 +46,7 @@ def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOpt
     return options.without(getattr(task, "_cleared", ())).with_tags(getattr(task, "_added_tags", ()))
 
 
-def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool:
+def retry_on_applies_on_request(task: DjangoTask, backend: HasOptions) -> bool:
     """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`.
 
     Under that policy, only `Retry` and the exceptions in `retry_on` repeat a task. A `retry_on` from the decorator or
@@ -57,7 +57,7 @@ def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool
     return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
 
 
-def _before_defaults(task: "DjangoTask", settings: Mapping[str, Any]) -> TaskOptions:
+def _before_defaults(task: DjangoTask, settings: Mapping[str, Any]) -> TaskOptions:
     """Return the task's own options, completed by the matching entries of `TASK_OPTIONS`."""
     options = own_options(task)
     for pattern in _matching_patterns(settings, task.module_path):
@@ -65,12 +65,12 @@ def _before_defaults(task: "DjangoTask", settings: Mapping[str, Any]) -> TaskOpt
     return options
 
 
-def own_options(task: "DjangoTask") -> TaskOptions:
+def own_options(task: DjangoTask) -> TaskOptions:
     """Return the options of the decorator and `.using()`. A task that was defined for another backend has none."""
     return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
 
 
-def checked_options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOptions:
+def checked_options_of(task: DjangoTask, backend: HasOptions | None = None) -> TaskOptions:
     """Like `options_of`, but also raises ConfigError if the options contradict each other."""
     options = options_of(task, backend)
     options.check_for(task.func, takes_context=task.takes_context)
@@ -101,7 +101,7 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
     return [pattern for pattern in _patterns(settings) if pattern not in used]
 
 
-def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTask") -> TaskOptions:
+def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: DjangoTask) -> TaskOptions:
     """Complete the options with the defaults. A default that the task cannot use is left out, and is no error."""
     usable = defaults.given()  # a dictionary of the options that are set
     if not usable:

@@ -33,7 +33,7 @@ _PRIORITIES = range(-100, 101)
 
 # Every task that a backend has validated, by backend alias and module path. This is not kept in the backend, because
 # Django creates one of those for each thread.
-DECLARED_TASKS: dict[tuple[str, str], "DjangoTask"] = {}
+DECLARED_TASKS: dict[tuple[str, str], DjangoTask] = {}
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ def is_payload(payload: Any) -> bool:
     return read_payload(payload) is not None and "priority" in payload
 
 
-def known_task(path: str) -> "DjangoTask | None":
+def known_task(path: str) -> DjangoTask | None:
     """Return the project's task with this module path or alias, or None. Imports its module if necessary."""
     from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
 
@@ -87,7 +87,7 @@ def known_task(path: str) -> "DjangoTask | None":
     return declared_task(path)
 
 
-def declared_task(path: str) -> "DjangoTask | None":
+def declared_task(path: str) -> DjangoTask | None:
     """Return the task with this module path or alias among those that are imported already, or None."""
     for (_backend_alias, module_path), task in DECLARED_TASKS.copy().items():
         if module_path == path:
@@ -95,7 +95,7 @@ def declared_task(path: str) -> "DjangoTask | None":
     return _renamed_task(path)
 
 
-def _renamed_task(path: str) -> "DjangoTask | None":
+def _renamed_task(path: str) -> DjangoTask | None:
     """Return the imported task that has `path` among its `aliases`, or None."""
     configured_backends = getattr(settings, "TASKS", {})
     for task in DECLARED_TASKS.copy().values():

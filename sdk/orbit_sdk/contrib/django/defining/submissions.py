@@ -43,7 +43,7 @@ _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 
 
 def submission_of(
-    task: "DjangoTask", call: Call, policy: Policy | None, options: TaskOptions | None = None
+    task: DjangoTask, call: Call, policy: Policy | None, options: TaskOptions | None = None
 ) -> SubmitTask:
     """Return the submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError or TypeError."""
     payload = encoded(task, call).as_payload()
@@ -52,7 +52,7 @@ def submission_of(
 
 
 def call_builder(
-    task: "DjangoTask", policy: Policy | None, options: TaskOptions, scope: Scope = NO_TENANTS
+    task: DjangoTask, policy: Policy | None, options: TaskOptions, scope: Scope = NO_TENANTS
 ) -> CallBuilder:
     """Return the builder of the task's calls. `options` are those in effect."""
     priority = orbit_priority(task.priority, policy)
@@ -67,12 +67,12 @@ def call_builder(
     return CallBuilder(base, options, parameters, scope)
 
 
-def task_parameters(task: "DjangoTask") -> Parameters:
+def task_parameters(task: DjangoTask) -> Parameters:
     return parameters_of(task.func, takes_context=task.takes_context)
 
 
 def check_arguments(
-    task: "DjangoTask", backend: HasOptions, args: Sequence[object], kwargs: Mapping[str, object]
+    task: DjangoTask, backend: HasOptions, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> None:
     """Raise TypeError if the task's function certainly cannot be called with these arguments."""
     if not _checks_arguments.get():
@@ -100,7 +100,7 @@ def unchecked_arguments() -> Iterator[None]:
         _checks_arguments.reset(token)
 
 
-def aware_run_after(task: "DjangoTask") -> datetime | None:
+def aware_run_after(task: DjangoTask) -> datetime | None:
     """Return `task.run_after` as an aware datetime, or None. A naive one is in the project's time zone."""
     if task.run_after is None or timezone.is_aware(task.run_after):
         return task.run_after
@@ -127,7 +127,7 @@ def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     return forms
 
 
-def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
+def definition_of(task: DjangoTask, options: TaskOptions) -> Definition:
     """Return the task's former names, and the options that this call has set with `using()`.
 
     Under a repeated key, a difference in one of these options is a conflict, because the caller has chosen it.

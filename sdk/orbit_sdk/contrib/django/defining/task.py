@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from numbers import Number
-from typing import TYPE_CHECKING, Any, Self, SupportsIndex, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack, cast
 
 from asgiref.sync import sync_to_async
 from django.utils.module_loading import import_string
@@ -34,8 +34,6 @@ from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CallOptions, TaskOptions, UnknownOption, cleared_by, refuse_unknown
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.tags import TagSources
-
-T = TypeVar("T", bound=DjangoTask)
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 TEST_BACKEND_MODULES = frozenset(  # the modules of Django's ImmediateBackend and DummyBackend, in either library
@@ -173,7 +171,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
         changes = {name: value for name, value in values.items() if value is not getattr(declared, name)}
         return _unpickle_task, (self.module_path, changes)
 
-    def __copy__(self) -> "OrbitTask":
+    def __copy__(self) -> OrbitTask:
         return copy_task(self)
 
     def enqueue_many(self, calls: Calls) -> list[Any]:
@@ -247,7 +245,7 @@ def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
     return task
 
 
-def copy_task(task: T) -> T:
+def copy_task[T: DjangoTask](task: T) -> T:
     """Return a shallow copy of a task of any backend.
 
     On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail.

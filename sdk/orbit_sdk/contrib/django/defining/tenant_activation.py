@@ -99,12 +99,12 @@ class AppTenants(Tenants):
     def scope_of_child(self, parent_tags: Iterable[str]) -> Scope:
         return tenants.scope_of_child(_main_settings(), parent_tags)
 
-    def activated(self, tags: Iterable[str], attempt: "Context | None" = None) -> AbstractContextManager[None]:
+    def activated(self, tags: Iterable[str], attempt: Context | None = None) -> AbstractContextManager[None]:
         tenant = tenants.tenant_in(tags)
         return nullcontext() if tenant is None else activated(_main_settings(), tenant, attempt)
 
     @asynccontextmanager
-    async def activated_in_coroutine(self, attempt: "Context") -> AsyncIterator[None]:
+    async def activated_in_coroutine(self, attempt: Context) -> AsyncIterator[None]:
         """The middleware is written for a thread, and may make queries. The coroutine gets the variables it sets."""
         if tenants.tenant_in(attempt.tags) is None:
             yield
@@ -150,7 +150,7 @@ def _enter(settings: Mapping[str, Any], tenant: str, attempt: object) -> ExitSta
 
 
 def _enter_if_activating(
-    settings: Mapping[str, Any], middleware: "Middleware", context: _TenantContext
+    settings: Mapping[str, Any], middleware: Middleware, context: _TenantContext
 ) -> ExitStack | None:
     try:
         with ExitStack() as entered:

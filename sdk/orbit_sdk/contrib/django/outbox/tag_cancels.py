@@ -170,5 +170,5 @@ def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
 def _find(reader: TaskReader, task_id: str) -> Task | None:
     try:
         return reader.task(task_id)
-    except (NotFound, PermissionDenied):
+    except NotFound, PermissionDenied:
         return None

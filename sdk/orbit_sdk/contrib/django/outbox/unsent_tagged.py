@@ -89,7 +89,7 @@ class UnsentEntries:
         state = Subquery(self._entries.filter(pk=OuterRef("entry_id")).values("state"))
         return list(rows.order_by("-entry_id").values_list("entry_id", state)[:count])
 
-    def _in_range(self, index_range: Q) -> "QuerySet[OutboxEntry, tuple[int, int | None]]":
+    def _in_range(self, index_range: Q) -> QuerySet[OutboxEntry, tuple[int, int | None]]:
         """Return a query for the ID of each entry in the range, with a value that is None if it lacks the tag."""
         has_tag = Subquery(self._tag_rows.filter(entry_id=OuterRef("pk")).values("entry_id")[:1])
         in_range = self._entries.filter(index_range, destination=self._destination)

@@ -117,7 +117,7 @@ def result_of_call(
 # -- In a worker
 
 
-def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> OrbitTaskResult:
+def running_result(alias: str, task: DjangoTask, ctx: Context, call: Call) -> OrbitTaskResult:
     """Return the RUNNING result of the attempt `ctx`, with the errors of earlier attempts."""
     offered = ctx.task
     offered_options = {name: getattr(offered, name) for name in _OFFERED_OPTIONS}
@@ -144,7 +144,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
 
 
 def _add_enqueue_values(
-    result: OrbitTaskResult, alias: str, task: DjangoTask, offered: "OfferedTask", reference: str | None, now: datetime
+    result: OrbitTaskResult, alias: str, task: DjangoTask, offered: OfferedTask, reference: str | None, now: datetime
 ) -> None:
     """Give a running task's result the time and the options of its enqueue, which the server's offer lacks.
 
@@ -169,7 +169,7 @@ def _add_enqueue_values(
 
 @own_statements()  # limits the time of each query
 def _read_enqueue_values(
-    alias: str, task: DjangoTask, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
+    alias: str, task: DjangoTask, offered: OfferedTask, reference: str | None, defaults: dict[str, Any]
 ) -> dict[str, Any]:
     """Read the enqueue values of a running task from its outbox entry, or else from Orbit, or else use `defaults`."""
     try:
@@ -190,7 +190,7 @@ def _client_of(alias: str) -> OrbitClient:
     return cast(SendsToOrbit, compat.task_backends[alias]).client
 
 
-def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask", now: datetime) -> None:
+def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: OfferedTask, now: datetime) -> None:
     """Give a running task's result the first start and the errors of earlier attempts, on first access.
 
     Each wait of a workflow ends an attempt, so reading them at every resume would take quadratic time.
@@ -205,7 +205,7 @@ def _add_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "Offered
 
 @own_statements()  # Finding a server may need a query.
 def _read_earlier_attempts(
-    alias: str, offered: "OfferedTask", result_id: str, defaults: dict[str, Any]
+    alias: str, offered: OfferedTask, result_id: str, defaults: dict[str, Any]
 ) -> dict[str, Any]:
     """Return `started_at` and `errors`. A failed read is only logged."""
     try:
@@ -223,7 +223,7 @@ def _read_earlier_attempts(
 
 
 def result_of_entry(
-    backend: SendsToOrbit, result_id: str, entry: "OutboxEntry", *, refresh: bool = True
+    backend: SendsToOrbit, result_id: str, entry: OutboxEntry, *, refresh: bool = True
 ) -> OrbitTaskResult:
     """Return the result of a task that went through the outbox. Raises TaskResultDoesNotExist.
 
@@ -250,7 +250,7 @@ def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
     return result
 
 
-def result_of_found(backend: SendsToOrbit, found: FoundTask, entry: "OutboxEntry | None") -> OrbitTaskResult:
+def result_of_found(backend: SendsToOrbit, found: FoundTask, entry: OutboxEntry | None) -> OrbitTaskResult:
     """Return the result of a task that a search by tag found, with its progress. Raises TaskResultDoesNotExist."""
     row = found.task
     if entry is None:
@@ -285,7 +285,7 @@ def set_tags(result: OrbitTaskResult, tags: Collection[str] | None) -> None:
         result.metadata.pop("tags", None)
 
 
-def find_entry(reference: str) -> "OutboxEntry | None":
+def find_entry(reference: str) -> OutboxEntry | None:
     """Return the outbox entry with this reference, if there is one. A project without the app has none."""
     if not apps.is_installed(APP):
         return None
@@ -294,7 +294,7 @@ def find_entry(reference: str) -> "OutboxEntry | None":
     return entries.find(reference)
 
 
-def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
+def read_refusal(result: OrbitTaskResult, entry: OutboxEntry) -> None:
     """Make the result FAILED if its entry was refused by Orbit, or canceled before it was sent.
 
     An entry that a relay will try again stays READY.
@@ -356,7 +356,7 @@ def get_task(backend: SendsToOrbit, task_id: str, result_id: str) -> Task:
     return row
 
 
-def visible_entry(backend: SendsToOrbit, result_id: str) -> "OutboxEntry | None":
+def visible_entry(backend: SendsToOrbit, result_id: str) -> OutboxEntry | None:
     """Return a result's outbox entry, if it has one. Raises TaskResultDoesNotExist for that of another tenant."""
     entry = find_entry(result_id)
     if entry is not None:
@@ -384,7 +384,7 @@ def _stored_result(alias: str, result_id: str, handler: str, version: str, paylo
     return result_of_call(task, result_id, call, alias)
 
 
-def _enqueue_values_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
+def _enqueue_values_of_entry(entry: OutboxEntry) -> dict[str, Any]:
     """Return the time and the options of the enqueue, from the outbox entry."""
     request = decode(entry.request)
     run_after = request.get("available_at")

@@ -32,7 +32,7 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
         raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}") from error
 
 
-def outbox_entry(backend: SendsToOrbit, result_id: object) -> "OutboxEntry | None":
+def outbox_entry(backend: SendsToOrbit, result_id: object) -> OutboxEntry | None:
     """Return the result's outbox entry, or None if only Orbit can know the id.
 
     Raises TaskResultDoesNotExist if the id is malformed, or if the entry belongs to another backend or tenant.

@@ -61,7 +61,7 @@ def page_after(
     return [listed.result for listed in sorted_page]
 
 
-def call_key(entry: "OutboxEntry | None") -> CallKey | None:
+def call_key(entry: OutboxEntry | None) -> CallKey | None:
     """Return the key that sorts the entry by the time of its call."""
     if entry is None:
         return None

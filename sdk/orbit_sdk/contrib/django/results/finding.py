@@ -49,7 +49,7 @@ def find_results(
     uses_outbox = backend.uses_outbox
 
     @cache
-    def entry_of(result_id: str | None) -> "OutboxEntry | None":
+    def entry_of(result_id: str | None) -> OutboxEntry | None:
         if result_id is None or not uses_outbox:
             return None
         return building.visible_entry(backend, result_id)
@@ -62,7 +62,7 @@ def find_results(
 
 
 def _read(
-    backend: SendsToOrbit, search: TagSearch, last_id: str | None, last_entry: "OutboxEntry | None"
+    backend: SendsToOrbit, search: TagSearch, last_id: str | None, last_entry: OutboxEntry | None
 ) -> list[Listed]:
     """Return the results that follow the result `last_id`, whose outbox entry is `last_entry` if it has one."""
     # If `last_id` has a task in Orbit, the search continues after that task. Otherwise it continues after the entry.
@@ -77,7 +77,7 @@ def _read(
     return list(islice(results, search.limit))
 
 
-def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: "OutboxEntry | None") -> Iterable[Listed]:
+def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: OutboxEntry | None) -> Iterable[Listed]:
     """List the waiting entries, followed by Orbit's tasks and the failed entries, which are merged by time.
 
     `last_entry` is the entry of the last result seen, if that has no task in Orbit.
@@ -98,7 +98,7 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, last_entry: "OutboxEn
     return without_duplicates.values()
 
 
-def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iterator[Listed]:
+def _of_entries(backend: SendsToOrbit, entries: Iterable[OutboxEntry]) -> Iterator[Listed]:
     """Yield the results of outbox entries that have no task in Orbit."""
     for entry in entries:
         with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
@@ -107,7 +107,7 @@ def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iter
             yield Listed(entry.created_at, result, call_key(entry))
 
 
-def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: "TaggedEntries | None") -> Iterator[Listed]:
+def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: TaggedEntries | None) -> Iterator[Listed]:
     """Yield the results of Orbit's matching tasks, and read further pages as they are needed."""
     while True:
         page = backend.reader.with_tag(search)

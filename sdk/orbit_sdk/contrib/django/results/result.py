@@ -34,7 +34,7 @@ class ResultBackend(SendsToOrbit):
         """Wait until the result's task has finished, or its outcome is unknown."""
 
     @abstractmethod
-    def get_unrefreshed_result(self, result_id: str) -> "OrbitTaskResult":
+    def get_unrefreshed_result(self, result_id: str) -> OrbitTaskResult:
         """Return the result, without asking Orbit for the task's state if the outbox has its entry."""
 
 

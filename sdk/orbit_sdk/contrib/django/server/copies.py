@@ -138,7 +138,7 @@ class ProjectGuard:
         """Take the fingerprint of the database as it is now."""
         return take_fingerprint(connections[self._using], self._rows().model._meta.db_table, _secret_keys())
 
-    def _rows(self) -> "QuerySet[ProjectDatabase]":
+    def _rows(self) -> QuerySet[ProjectDatabase]:
         """Return a query for the table whose single row has the stored fingerprint."""
         model: type[ProjectDatabase] = apps.get_model("orbit_outbox", "ProjectDatabase")
         return model.objects.using(self._using)

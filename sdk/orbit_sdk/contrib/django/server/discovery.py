@@ -27,7 +27,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import lru_cache, partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import httpx2
@@ -48,7 +48,6 @@ from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
 from orbit_sdk.worker.databases.guard import guard_connections, guard_new_connections, own_statements
 
-TransportT = TypeVar("TransportT")
 _log = logging.getLogger("orbit_sdk.node")
 OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which server it runs
 HEARTBEAT_SECONDS = 5.0  # between two renewals of a server's row
@@ -99,7 +98,7 @@ def own_url(node: NodeOptions) -> str:
     return own_nodes.get(node.name, "")
 
 
-class _Routes(Generic[TransportT]):
+class _Routes[TransportT]:
     """Chooses the server and the token for a request. A *route* is such a pair.
 
     A project has several tokens while it changes its secret key, one for each key. This class does no I/O itself, so

@@ -43,7 +43,7 @@ def guard_for(credentials: Credentials, alias: str | None, using: str | None = N
 
 
 @own_statements()  # limits the time of each query
-def development_guard(alias: str | None, using: str | None = None) -> "DevelopmentGuard":
+def development_guard(alias: str | None, using: str | None = None) -> DevelopmentGuard:
     """Return a guard for the development server, after it has chosen which entries that server takes."""
     guard = DevelopmentGuard(using, alias)
     try:
@@ -71,7 +71,7 @@ def admit_worker(guard: ProjectGuard) -> None:
         if ProjectDatabase.objects.using(database.alias).exists():
             # This call also updates the fingerprint. A relay usually does, but none runs if a server reads the outbox.
             guard.require_original()
-    except (OperationalError, InterfaceError):
+    except OperationalError, InterfaceError:
         raise
     except DatabaseError as error:
         _log.warning("cannot check whether the project's database belongs to another environment: %s", error)

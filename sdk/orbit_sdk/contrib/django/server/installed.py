@@ -116,7 +116,7 @@ def published_host(node: NodeOptions) -> str:
     family = socket.AF_INET6 if ":" in node.host else socket.AF_INET
     try:
         addresses = [ipaddress.ip_address(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(name, None, family)]
-    except (socket.gaierror, UnicodeError):  # A container's name can be too long for DNS.
+    except socket.gaierror, UnicodeError:  # A container's name can be too long for DNS.
         return name
     # Debian maps the host name to a loopback address. Other machines may still be able to resolve the name.
     for address in addresses:

@@ -5,8 +5,6 @@ is not the recorded one, or is a copy or a restored backup. An operator can *con
 `orbit_confirm_database`, so that the project uses it.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from django.db import models

@@ -46,7 +46,7 @@ def find_server_source() -> ServerSource:
         raise NoServerSource("the installer did not record where the SDK came from (pip --find-links does not)")
     try:
         return _source_for(json.loads(record))
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise NoServerSource("the SDK's direct_url.json is not valid") from None
 
 

@@ -32,7 +32,7 @@ def role_of(request: HttpRequest) -> Role | None:
     return None
 
 
-def refusing_admin_site(request: HttpRequest) -> "AdminSite | None":
+def refusing_admin_site(request: HttpRequest) -> AdminSite | None:
     """Return the project's admin site if the user is staff and it refuses them, as for lack of a second factor."""
     if not getattr(request.user, "is_staff", False):
         return None
@@ -40,7 +40,7 @@ def refusing_admin_site(request: HttpRequest) -> "AdminSite | None":
     return None if site is None or site.has_permission(request) else site
 
 
-def _admin_site(urlconf: str | None) -> "AdminSite | None":
+def _admin_site(urlconf: str | None) -> AdminSite | None:
     """Return the site to which `admin:index` leads in a URLconf, by default ROOT_URLCONF."""
     resolver = get_resolver(urlconf)
     names = resolver.app_dict.get("admin")  # The site that was mounted last comes first.

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from django.db import Error as DatabaseError
 from django.db import close_old_connections
@@ -19,7 +18,6 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.shared.outbox.orbit import LONGEST_DELAY_SECONDS
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
-T = TypeVar("T")
 SEND_SECONDS = 2.0  # After this time, a call of `send` begins no further round.
 # A relay postpones an entry that it cannot send yet. `send` waits for the entries that become due within this time. If
 # some are still unsent this long after the last one was due, it gives up.
@@ -83,7 +81,7 @@ class BurstOutbox:
         return is_waiting
 
 
-def with_database(function: Callable[..., T], *args: object) -> T:
+def with_database[T](function: Callable[..., T], *args: object) -> T:
     """Call a function that uses the project's database. Raises OrbitError if that database fails."""
     guard_connections()  # This lets `own_statements` limit the time of each statement in its block.
     try:

@@ -64,7 +64,7 @@ class Followers:
             return
         try:
             self._client.submit_task(key, request)
-        except (QueueFull, ApplicationFull):
+        except QueueFull, ApplicationFull:
             self._store(key, request)
 
     def _store(self, key: str, request: SubmitTask) -> None:

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
 STEPS_MAX = 1000  # as on a server
 # The results of the calls that the running workflow and its descendants have made, by their keys.
-_workflow_results: ContextVar[dict[str, "ImmediateResult"] | None] = ContextVar("orbit_immediate_calls", default=None)
+_workflow_results: ContextVar[dict[str, ImmediateResult] | None] = ContextVar("orbit_immediate_calls", default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +57,7 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
     """A result of the ImmediateBackend. It is always up to date."""
 
     # None if Django itself ran the task.
-    _orbit: "_ImmediateOrbit | None" = field(default=None, repr=False, compare=False)
+    _orbit: _ImmediateOrbit | None = field(default=None, repr=False, compare=False)
 
     def refresh(self) -> None:
         """There is nothing to reload."""
@@ -69,7 +69,7 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
         """Return this result at once: nothing runs in the background."""
         return self
 
-    def attach(self, orbit: "_ImmediateOrbit") -> None:
+    def attach(self, orbit: _ImmediateOrbit) -> None:
         """Send cancels and signals to the Orbit that has the task."""
         object.__setattr__(self, "_orbit", orbit)
 
@@ -88,7 +88,7 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
 class _ResumingControl(DirectControl):
     """Cancels or signals a task in the in-memory Orbit, and then lets it continue, because no worker would."""
 
-    def __init__(self, orbit: "_ImmediateOrbit", task_id: str) -> None:
+    def __init__(self, orbit: _ImmediateOrbit, task_id: str) -> None:
         super().__init__(orbit, task_id)
         self._orbit = orbit
 
@@ -123,7 +123,7 @@ class _FinishedControl:
 
 
 def enqueue(
-    backend: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+    backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
     """Run the task, in place of `ImmediateBackend.enqueue`. A call that a workflow repeats gets its first result."""
     backend.validate_task(task)
@@ -138,7 +138,7 @@ def enqueue(
 
 
 def _run_call(
-    backend: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+    backend: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
     """Run the task. Django itself runs one that needs nothing of Orbit."""
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
@@ -155,9 +155,7 @@ def _run_call(
     return result
 
 
-def _run_in_memory(
-    backend: "ImmediateBackend", task: DjangoTask, result: ImmediateResult, tags: tuple[str, ...]
-) -> None:
+def _run_in_memory(backend: ImmediateBackend, task: DjangoTask, result: ImmediateResult, tags: tuple[str, ...]) -> None:
     """Submit the task to a new in-memory Orbit, and run it as far as it can go. This updates `result`."""
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
@@ -171,7 +169,7 @@ def _run_in_memory(
 
 
 def _new_result(
-    backend: "ImmediateBackend", task: DjangoTask, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    backend: ImmediateBackend, task: DjangoTask, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
     """Build the READY result of a call."""
     plain_result = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
@@ -194,7 +192,7 @@ class _ImmediateOrbit(SimulatedOrbit):
     `_new_publisher`, `_run` and `_finish` override hooks that the base class calls from `run_pending`.
     """
 
-    def __init__(self, backend: "ImmediateBackend", root: ImmediateResult) -> None:
+    def __init__(self, backend: ImmediateBackend, root: ImmediateResult) -> None:
         super().__init__()
         make_missing_queues(self)  # From now on, a queue is created when it is first named.
         self._backend = backend
@@ -208,7 +206,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         self._interrupt: KeyboardInterrupt | None = None
         self.add(root.task)
 
-    def add(self, task: "DjangoTask | AppTask[..., Any]") -> None:
+    def add(self, task: DjangoTask | AppTask[..., Any]) -> None:
         """Make a Django task or an App task runnable."""
         if isinstance(task, AppTask):
             name, version, function = task.name, task.version, task.handler()

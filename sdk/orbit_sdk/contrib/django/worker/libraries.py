@@ -39,7 +39,7 @@ class TaskLibrary(Protocol):
 
     def register(self, handlers: Handlers) -> None: ...
 
-    def serving(self, worker: "ExtensibleWorker", client: OrbitClient) -> AbstractContextManager[None]:
+    def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
         """Return a context for the run of each worker."""
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:

@@ -36,7 +36,7 @@ def patch_test_backends() -> None:
 
 
 def _enqueue_immediately(
-    self: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
+    self: ImmediateBackend, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> TaskResult:
     """Replace `ImmediateBackend.enqueue`, and note the task for `_converted`."""
     # Imported on first use, so that only projects which use this backend load the simulation.
@@ -64,7 +64,7 @@ def _converted(normalize: Callable[[object], object], value: object) -> object:
 
 
 def _enqueue_in_dummy(
-    self: "DummyBackend",
+    self: DummyBackend,
     enqueue: Callable[..., TaskResult],
     task: DjangoTask,
     args: Sequence[Any],

@@ -100,7 +100,7 @@ class RecordPruner:
         tasks = self._client.list_tasks(queue=queue_id, handler=handler, created_to=before.astimezone(UTC), page_size=1)
         try:
             return next(tasks, None) is not None
-        except (NotFound, PermissionDenied):  # Leave the records to a worker whose credential can read that queue.
+        except NotFound, PermissionDenied:  # Leave the records to a worker whose credential can read that queue.
             return True
 
 

@@ -121,7 +121,7 @@ def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None
         register_task(handlers, task, alias)
 
 
-def task_worker(alias: str = "default", **options: Any) -> "Worker":
+def task_worker(alias: str = "default", **options: Any) -> Worker:
     """Return a worker for the Django tasks and queues of a backend, with the options of `Worker`.
 
     It does not send the outbox. Raises ConfigError.
@@ -147,7 +147,7 @@ def project_task(row: rows.Task) -> DjangoTask | None:
     if task is None and outbox_entry(row) is not None:
         try:
             task = import_string(row.handler)
-        except (Exception, SystemExit):  # A module can raise anything when it is imported.
+        except Exception, SystemExit:  # A module can raise anything when it is imported.
             if row.handler not in _failed_imports:
                 _failed_imports.add(row.handler)
                 _log.exception("The task %s cannot be imported.", row.handler)
@@ -162,7 +162,7 @@ def loaded_task(path: str) -> DjangoTask | None:
     return task if isinstance(task, Task) else declared_task(path)
 
 
-def outbox_entry(row: rows.Task) -> "OutboxEntry | None":
+def outbox_entry(row: rows.Task) -> OutboxEntry | None:
     """Return the outbox entry from which `row` was submitted, or None if this project has none.
 
     The entry is found by the result id in the task's payload, and must name the same handler.

@@ -64,7 +64,7 @@ def detach_on_fork(channel: _HasDescriptor) -> None:
 def _descriptor(channel: _HasDescriptor) -> int:
     try:
         return channel.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return -1
 
 

@@ -33,7 +33,7 @@ class _Reopener:
             self._follow()
         except FileNotFoundError:
             pass  # No process has created the next file yet.
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._handler.handleError(record)
         finally:
             self._handler.release()

@@ -19,7 +19,7 @@ from orbit_sdk.worker.running.system.forks import detach_on_fork, stop_signals_b
 _REAPER = Path(__file__).with_name("reaper.py")
 _MARK_MIN = 2**60  # far above any real memory limit
 _RESTART_SECONDS = 1.0
-_reapers: list["_Reaper"] = []
+_reapers: list[_Reaper] = []
 
 
 def guard_against_orphans() -> ExitStack:

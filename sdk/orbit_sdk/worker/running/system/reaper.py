@@ -40,7 +40,7 @@ def _is_orphan(pid: int, session: int, mark: int) -> bool:
         with open(f"/proc/{pid}/cmdline", "rb") as command:
             # Python's resource tracker is spared. It frees the shared memory of the killed processes, and then exits.
             return b"multiprocessing.resource_tracker" not in command.read()
-    except (ProcessLookupError, FileNotFoundError, PermissionError):  # It has exited, or belongs to another user.
+    except ProcessLookupError, FileNotFoundError, PermissionError:  # It has exited, or belongs to another user.
         return False
 
 

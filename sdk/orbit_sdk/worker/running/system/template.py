@@ -54,7 +54,7 @@ class Template:
             if self.pid == 0:
                 _run_and_exit(lambda: _Forker(template_end, worker_pid, keeps_exit_handlers).run())
 
-    def start(self, target: Target, pipe: Connection) -> "ForkedProcess":
+    def start(self, target: Target, pipe: Connection) -> ForkedProcess:
         """Fork a child that calls `target(pipe)`. Raises OSError or EOFError."""
         channel, other_end = Pipe()
         detach_on_fork(channel)

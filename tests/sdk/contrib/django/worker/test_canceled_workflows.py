@@ -37,7 +37,7 @@ async def coroutine(context):
     try:
         await context.step("reserve", cancel)
         await asyncio.gather(branch("charge"), branch("ship"))
-    except (Cancelled, asyncio.CancelledError):
+    except Cancelled, asyncio.CancelledError:
         await asyncio.gather(branch("release"))
         raise
 

@@ -133,8 +133,8 @@ class StoredOptions(Message, kw_only=True):
 STORED_OPTIONS: Final = StoredOptions.__struct_fields__
 
 
-def stored_options(task: object) -> dict[str, Any]:
-    return {name: getattr(task, name) for name in STORED_OPTIONS}
+def stored_options(task: object, **replaced: object) -> dict[str, Any]:
+    return {name: getattr(task, name) for name in STORED_OPTIONS} | replaced
 
 
 class TaskRequest(StoredOptions):

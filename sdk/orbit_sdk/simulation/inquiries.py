@@ -78,9 +78,14 @@ class LocalInquiries:
             self._given_up.add((task.task_id, task.revision))
         # The function runs on the test's connections, and must not break the test's transaction.
         with imitated_autocommit(), borrowed_connections():
-            answer = copy_context().run(
-                find_answer, inquiry, handler, _wait, with_traceback=True, publisher=self._new_publisher()
-            )
+            if kind == "ATOMIC":
+                self._store.in_question.add(task.task_id)
+            try:
+                answer = copy_context().run(
+                    find_answer, inquiry, handler, _wait, with_traceback=True, publisher=self._new_publisher()
+                )
+            finally:
+                self._store.in_question.discard(task.task_id)
         with self._store.lock:
             if task.state is not TaskState.UNKNOWN:
                 return

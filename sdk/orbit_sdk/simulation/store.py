@@ -80,6 +80,7 @@ class Store:
         self.lock = threading.RLock()
         self.queues: dict[str, QueueRow] = {}
         self.tasks: dict[str, TaskRow] = {}  # in the order of acceptance
+        self.in_question: set[str] = set()  # the IDs of the tasks whose atomic work an inquiry is checking
         # The idempotency records. By operation and key: the request's digest, and its receipt.
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}
         self._call_digests: dict[tuple[str, str], str | None] = {}  # to say which options of a reused key differ
@@ -280,12 +281,13 @@ class Store:
         return shared_keys.replaced_by(self.tasks.values(), submission)
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
-        """Return the parent that a document names. Only its running attempt may submit children."""
+        """Return the parent that a document names. Only its running attempt or an inquiry may submit children."""
         if "parent_task_id" not in document:
             return None
         parent = self.tasks.get(document["parent_task_id"])
         token = document.get("parent_fencing_token")
-        if parent is None or parent.state is not TaskState.RUNNING or token != str(parent.attempts):
+        may_publish = parent is not None and (parent.state is TaskState.RUNNING or parent.task_id in self.in_question)
+        if parent is None or not may_publish or token != str(parent.attempts):
             raise Refused("FAILED_PRECONDITION", "the parent's token is not its current one", field="parent_task_id")
         return parent
 

@@ -56,7 +56,7 @@ def _submit(parent: Parent, key: str, child: SubmitTask) -> None:
         publisher.publish(
             key, replace(child, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
         )
-    except FailedPrecondition:  # Only a running attempt can add children, and this one has ended.
+    except FailedPrecondition:  # The task has ended or started again, so this token adds no children.
         publisher.publish(key, _without_parent(parent, child))
 
 

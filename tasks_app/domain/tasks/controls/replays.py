@@ -183,7 +183,7 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
         resource_key=None if task.resource is None else task.resource.resource_key,
         sequence_on_failure=CONTINUE if task.sequence_continues else None,
         sensitive=bool(task.is_sensitive),
-        **stored_options(task) | {"unique_key": unique_key},
+        **stored_options(task, unique_key=unique_key),
     )
 
 

@@ -139,6 +139,13 @@ def is_being_canceled(row: TaskRow) -> bool:
     return Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False).exists()
 
 
+def is_commit_in_question(row: TaskRow) -> bool:
+    """Whether the task is UNKNOWN, and workers are asked whether its atomic work has committed."""
+    if row.state is not TaskState.UNKNOWN:
+        return False
+    return Inquiry.objects.filter(pk=row.task_id, kind=InquiryKind.ATOMIC, due_at__isnull=False).exists()
+
+
 def ask_again(tx: Tx, row: TaskRow) -> None:
     """Makes an inquiry that has been asked due now. A cancel raises the revision, which voids an answer on its way."""
     Inquiry.objects.filter(pk=row.task_id, asked_at__isnull=False).update(due_at=tx.now_us)

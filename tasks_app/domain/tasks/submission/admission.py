@@ -18,7 +18,7 @@ from tasks_app.domain.tasks.cancels.cancel_effects import keys_caused_by_cancel
 from tasks_app.domain.tasks.cancels.standing_cancels import Order
 from tasks_app.domain.tasks.ordering import stopping
 from tasks_app.domain.tasks.queries.reads import TaskView
-from tasks_app.domain.tasks.records import idempotency_locks
+from tasks_app.domain.tasks.records import idempotency_locks, inquiry_rows
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.submission import duplicates, inherited_children, old_placeholders, sequence_places
 from tasks_app.domain.tasks.submission.debounce_groups import DebounceGroups, lock_debounce_groups
@@ -313,7 +313,7 @@ def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) 
     if request.parent_task_id is None:
         return None
     parent = snapshot.parents.get(request.parent_task_id)
-    if parent is None or not _runs_under_token(tx, snapshot.principal, parent, request):
+    if parent is None or not _may_publish(tx, snapshot.principal, parent, request):
         reason = "is not the current token of a running parent"
         message = "the parent is not running under this fencing token"
         raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
@@ -323,13 +323,13 @@ def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) 
     return parent
 
 
-def _runs_under_token(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitRequest) -> bool:
-    return (
-        parent.namespace_id == principal.namespace_id
-        and parent.state is TaskState.RUNNING
-        and str(parent.fencing_token) == request.parent_fencing_token
-        and parent.has_lease(tx.now_us)
-    )
+def _may_publish(tx: Tx, principal: Principal, parent: TaskRow, request: SubmitRequest) -> bool:
+    """Whether the token is that of a running attempt, or of atomic work whose children an inquiry submits."""
+    if parent.namespace_id != principal.namespace_id or str(parent.fencing_token) != request.parent_fencing_token:
+        return False
+    if parent.state is TaskState.RUNNING:
+        return parent.has_lease(tx.now_us)
+    return inquiry_rows.is_commit_in_question(parent)
 
 
 def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None) -> int:
@@ -383,7 +383,7 @@ def _build_task(
         sequence_continues=request.sequence_on_failure == CONTINUE or None,  # stored as NULL instead of False
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
         tags=_tags(submission, parent),
-        **stored_options(request) | {"fairness_key": _fairness_key(request, parent)},
+        **stored_options(request, fairness_key=_fairness_key(request, parent)),
     )
 
 

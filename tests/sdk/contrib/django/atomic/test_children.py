@@ -128,6 +128,25 @@ def test_the_child_runs_once_if_the_last_attempt_is_lost_after_the_commit(orbit,
     child = orbit.get_task(parent.result)
     assert (parent.state, payments(), len(receipts)) == ("SUCCEEDED", 1, 1)
     assert (list(child.tags), child.fairness_key, child.priority) == (["order:7"], "acme", parent.priority)
+    assert child.parent_task_id == parent.task_id
+
+
+@pytest.mark.parametrize(("children", "state"), [(True, "CANCELED"), (False, "SUCCEEDED")])
+def test_a_cancel_of_the_tree_reaches_the_child_that_an_inquiry_submits(orbit, monkeypatch, children, state):
+    result = as_task(retry=1).enqueue()
+    publish = ChildPublisher.publish
+
+    def cancel_and_lose_the_attempt(publisher, key, child):
+        monkeypatch.setattr(ChildPublisher, "publish", publish)
+        result.cancel(children=children)
+        raise Unknown("after the commit")
+
+    monkeypatch.setattr(ChildPublisher, "publish", cancel_and_lose_the_attempt)
+
+    run_all(orbit)
+
+    parent = orbit.get_task(result.id)
+    assert (parent.state, payments(), orbit.get_task(parent.result).state) == ("SUCCEEDED", 1, state)
 
 
 @pytest.mark.parametrize("define", [as_task, as_step])
@@ -202,4 +221,5 @@ def test_a_worker_submits_the_child_when_a_server_asks_whether_the_task_committe
             eventually(lambda: client.get_task(task_id).ended)
 
         parent = client.get_task(task_id)
-        assert (parent.state, client.get_task(parent.result).handler) == ("SUCCEEDED", "receipt")
+        child = client.get_task(parent.result)
+        assert (parent.state, child.handler, child.parent_task_id) == ("SUCCEEDED", "receipt", task_id)

@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 logger.warning(HTTP_ONLY)
 
 
-async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
+async def application(scope: Any, receive: Any, send: Any) -> None:
     if scope["type"] != "websocket":
         await _django(scope, receive, send)
         return

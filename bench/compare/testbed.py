@@ -2,7 +2,6 @@
 
 import hashlib
 import os
-import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,8 +21,7 @@ REQUIREMENTS = ROOT / "requirements" / "compare"
 
 def python_of(name: str, directory: Path) -> Path:
     """Return the Python of an environment in requirements/compare. Raises EnvironmentUnavailable."""
-    base = Path(sys.executable) if name == "large" else None
-    return environment(directory / "environments" / f"compare-{name}", [REQUIREMENTS / f"{name}.txt"], base)
+    return environment(directory / "environments" / f"compare-{name}", [REQUIREMENTS / f"{name}.txt"])
 
 
 class Testbed(ExitStack):

@@ -15,7 +15,7 @@ from django.db.migrations.state import ProjectState
 def record_atomically(plan: Sequence[tuple[Migration, bool]]) -> None:
     for migration, is_backwards in plan:
         if not is_backwards:
-            migration.operations = [*migration.operations, _RunDeferredSql()]  # type: ignore[misc]
+            migration.operations = [*migration.operations, _RunDeferredSql()]
 
 
 class _RunDeferredSql(Operation):

@@ -33,7 +33,7 @@ def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
     """Changes Orbit's forward migrations in `plan`, so that they render only the models that they need."""
     for migration, is_backwards in plan:
         if migration.app_label in _OWN_APPS and not is_backwards:
-            migration.operations = list(_with_limited_rendering(migration.operations))  # type: ignore[misc]
+            migration.operations = list(_with_limited_rendering(migration.operations))
 
 
 def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operation]:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, get_args
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import Id, Revision
@@ -170,7 +170,7 @@ class SubmitTask:
             raise InvalidRequest(f"{place}.unique_key", reason)
 
     def _check_sequence(self, place: str) -> None:
-        if self.sequence_on_failure not in (None, "halt", "continue"):
+        if self.sequence_on_failure not in (None, *get_args(SequenceOnFailure)):
             reason = f'must be "halt" or "continue", not {self.sequence_on_failure!r}'
             raise InvalidRequest(f"{place}.sequence_on_failure", reason)
         if self.sequence_key is None and self.sequence_on_failure is not None:

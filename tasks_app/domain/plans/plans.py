@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db.models import F, Q, QuerySet
 
@@ -30,8 +30,6 @@ from tasks_app.states import UNFINISHED, Action
 
 _ROWS_PER_QUERY: Final = 20  # of a page; few, because each definition can be large
 _OVERLAP_FIRINGS: Final = 1000  # the number of recent firings whose tasks the overlap rule checks
-_View = TypeVar("_View")
-_Position = TypeVar("_Position", str, int)
 
 
 class BlockReason(Enum):
@@ -426,14 +424,14 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
 
 
 def _page[View, Position: (str, int)](
-    queryset: QuerySet[Any], column: str, read: Callable[[Any], _View | None], *, limit: int, after: _Position
-) -> tuple[list[_View], _Position | None]:
+    queryset: QuerySet[Any], column: str, read: Callable[[Any], View | None], *, limit: int, after: Position
+) -> tuple[list[View], Position | None]:
     """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).
 
     `read` turns a row into the page's item, or returns None to leave it out. Definitions can be large, so a page ends
     once it has read `PLAN_PAGE_BYTES_MAX` bytes or `PLAN_PAGE_ROWS_MAX` rows, even if it is still empty.
     """
-    items: list[_View] = []
+    items: list[View] = []
     bytes_read = rows_read = 0
     last = after
     while True:

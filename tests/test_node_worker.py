@@ -1,4 +1,4 @@
-"""The worker in TypeScript: built with types from the published schema, then run against a node."""
+"""The worker in TypeScript: checked against types from the published schema, then run against a node."""
 
 import os
 import shutil
@@ -30,10 +30,10 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def program() -> Path:
-    for command in ("install --no-audit --no-fund --prefer-offline", "run build"):
+    for command in ("install --no-audit --no-fund --prefer-offline", "run check"):
         built = subprocess.run(["npm", *command.split()], cwd=EXAMPLE, capture_output=True, text=True, check=False)
         assert built.returncode == 0, built.stdout + built.stderr
-    return EXAMPLE / "dist" / "worker.js"
+    return EXAMPLE / "worker.ts"
 
 
 @pytest.fixture

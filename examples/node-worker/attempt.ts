@@ -1,7 +1,7 @@
 /** Runs one offered task: starts it, renews its lease, sends its progress, logs and steps, and reports its outcome. */
 import { inspect } from "node:util";
-import type { Connection } from "./connection.js";
-import type { ErrorReport, HeldItem, Offer } from "./orbit.js";
+import type { Connection } from "./connection.ts";
+import type { ErrorReport, HeldItem, Offer } from "./orbit.ts";
 
 /** Leases are renewed on the event loop, so a handler must leave long computations to `node:worker_threads`. */
 export type Handler = (payload: any, context: Context) => Promise<unknown>;
@@ -48,11 +48,12 @@ export class Attempt {
   private logDelivery?: Promise<void>;
   private unsentProgress?: { percent: number; message?: string };
   private unsentLog = { lines: [] as string[], bytes: 0, dropped: 0 };
+  private readonly connection: Connection;
+  private readonly offer: Offer;
 
-  constructor(
-    private readonly connection: Connection,
-    private readonly offer: Offer,
-  ) {
+  constructor(connection: Connection, offer: Offer) {
+    this.connection = connection;
+    this.offer = offer;
     this.held = { attempt_id: offer.attempt_id, fencing_token: offer.fencing_token };
   }
 
@@ -209,8 +210,11 @@ export class Attempt {
 }
 
 class Stopped extends Error {
-  constructor(readonly reason: StopReason) {
+  readonly reason: StopReason;
+
+  constructor(reason: StopReason) {
     super(`The worker has stopped the task: ${reason}`);
+    this.reason = reason;
   }
 }
 

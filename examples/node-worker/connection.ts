@@ -1,6 +1,6 @@
 /** Keeps a WebSocket to Orbit open, resumes the session after a disconnect, and pairs requests with their replies. */
 import { WebSocket } from "ws";
-import type { Hello, ServerMessage, Welcome, WorkerMessage } from "./orbit.js"; // `npm run types` generates it.
+import type { Hello, ServerMessage, Welcome, WorkerMessage } from "./orbit.ts"; // `npm run types` generates it.
 
 type WithoutSeq<Message> = Message extends { seq: number } ? Omit<Message, "seq"> : never;
 type Request = WithoutSeq<WorkerMessage>;
@@ -39,13 +39,16 @@ export class Connection {
   private readonly pending = new Map<number, Pending>();
   private lastSeq = 0;
   private failures = 0;
+  private readonly url: string;
+  private readonly token: string;
+  private readonly hello: Hello;
+  private readonly listener: Listener;
 
-  constructor(
-    private readonly url: string,
-    private readonly token: string,
-    private readonly hello: Hello,
-    private readonly listener: Listener,
-  ) {
+  constructor(url: string, token: string, hello: Hello, listener: Listener) {
+    this.url = url;
+    this.token = token;
+    this.hello = hello;
+    this.listener = listener;
     this.connect();
   }
 

@@ -1,8 +1,8 @@
 /** Takes the server's offers, runs them in a fixed number of slots, and drains on SIGTERM or SIGINT. */
 import { hostname } from "node:os";
-import { Attempt, type Handler } from "./attempt.js";
-import { Connection } from "./connection.js";
-import type { HeldItem, Hello, Offer, ServerMessage } from "./orbit.js";
+import { Attempt, type Handler } from "./attempt.ts";
+import { Connection } from "./connection.ts";
+import type { HeldItem, Hello, Offer, ServerMessage } from "./orbit.ts";
 
 export interface Options {
   url: string;

@@ -1,8 +1,8 @@
 /** A complete Orbit worker. Copy this folder, and replace the handler below with your own. */
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Context } from "./attempt.js";
-import { runWorker } from "./runner.js";
+import type { Context } from "./attempt.ts";
+import { runWorker } from "./runner.ts";
 
 async function renderInvoice({ order, seconds }: { order: number; seconds: number }, context: Context) {
   context.log(`Rendering order ${order}`);

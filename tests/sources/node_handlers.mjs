@@ -1,8 +1,8 @@
-// Runs the TypeScript example with handlers that a test can hold and release. The argument is the example's `dist`.
+// Runs the TypeScript example with handlers that a test can hold and release. The argument is the example's folder.
 import { appendFileSync, existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const { runWorker } = await import(`${process.argv[2]}/runner.js`);
+const { runWorker } = await import(`${process.argv[2]}/runner.ts`);
 
 const handlers = {
   async held({ gate, ignoresSignal }, context) {

@@ -3,7 +3,8 @@
 Makes an empty system with debootstrap in a temporary directory, puts this checkout where the page wants it, and runs
 there the commands that the page shows: each `sh` block of "One machine, step by step", as it stands. The database is a
 private MariaDB of this machine. There is no systemd in such a system: what `systemctl` would start is started by hand,
-with the user, the folder, the settings and the command of the unit.
+with the user, the folder, the settings and the command of the unit. The system borrows the Python that runs this,
+which must have a prefix of its own, such as /opt/python.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, run_main, run_pr
 PAGE = ROOT / "docs" / "server" / "deployment.md"
 SECTION = re.compile(r"^## One machine, step by step\n(.*?)^## ", re.MULTILINE | re.DOTALL)
 SHELL_BLOCK = re.compile(r"^ *```sh\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
+PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 LOG = LOGS / "deploy.txt"
 _run = partial(run_program, log=LOG, next_command="read the log")
 KEPT = re.compile(r"(PIP_|SSL_|CURL_CA|https?_proxy|no_proxy)", re.IGNORECASE)  # how this machine reaches the network
@@ -58,7 +60,7 @@ def main() -> None:
         root.chmod(0o755)  # it becomes "/" for every user
         with steps.step("system"):
             _run(["debootstrap", "--variant=minbase", "bookworm", root, options.mirror])
-            for path in ("/proc", *options.share):
+            for path in ("/proc", sys.base_prefix, *options.share):
                 stack.enter_context(_mounted(Path(path), root))
             (root / "usr/local/bin/systemctl").write_text(SYSTEMCTL)
             (root / "usr/local/bin/systemctl").chmod(0o755)
@@ -69,7 +71,7 @@ def main() -> None:
             server = stack.enter_context(start_private_mariadb())
         stack.callback(_end_processes_below, root)
         environ = {name: value for name, value in os.environ.items() if KEPT.match(name)}
-        environ |= {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "DATABASE_URL": server.url}
+        environ |= {"PATH": f"{PATH}:{sys.base_prefix}/bin", "DATABASE_URL": server.url}
         for number, block in enumerate(blocks, 1):
             with steps.step(f"block {number}") as step:
                 _run(["chroot", root, "/bin/bash", "-euxc", block], environ=environ)

@@ -17,9 +17,9 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 100 # .ci/run stops itself earlier, so that it can report.
-    # .ci/run installs Debian's packages, and only as root. The image adds Python 3.12, which Django 6 needs.
+    # .ci/run installs Debian's packages, and only as root.
     container:
-      image: python:3.12-bookworm
+      image: python:3.15-bookworm
       # The tests leave killed processes for init to reap, and keep their databases in /dev/shm.
       options: --init --tmpfs /dev/shm:exec,size=8g
     steps:
@@ -28,18 +28,14 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
-      - name: Install micromamba, with which the tests get the newest Python
+          node-version: 26
+      - name: Install micromamba, with which the tests get MySQL
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
           generate-run-shell: false
-      - name: Prepare Debian's Python and git
-        run: |
-          apt-get update
-          apt-get install -y --no-install-recommends python3-venv
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
   docs:
@@ -49,4 +45,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make docs

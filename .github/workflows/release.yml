@@ -17,7 +17,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - name: Check that PUBLISHED_FROM names this repository
         run: grep -Fx "PUBLISHED_FROM = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" sdk/orbit_sdk/shared/publication.py
       - name: Build both packages

@@ -1,5 +1,5 @@
 # docker build -f docs/deploy/Dockerfile -t registry.example.com/orbit:VERSION .   (from the top of the checkout)
-FROM python:3.11-slim-bookworm AS build
+FROM python:3.15-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc pkg-config libmariadb-dev
 COPY requirements/server.txt requirements/mysql.txt requirements/postgresql.txt /requirements/
 RUN python -m venv /venv && /venv/bin/pip install --no-cache-dir \
@@ -14,7 +14,7 @@ COPY templates /orbit/templates
 COPY locale /orbit/locale
 RUN /venv/bin/pip install --no-cache-dir --no-deps /orbit
 
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-bookworm
 LABEL org.opencontainers.image.title="Orbit"
 RUN apt-get update && apt-get install -y --no-install-recommends libmariadb3 tzdata && rm -rf /var/lib/apt/lists/* \
     && useradd --system --uid 10001 --home-dir /srv/orbit orbit

@@ -76,7 +76,7 @@ def test_a_deploy_with_separate_servers_harms_nothing(tmp_path: Path) -> None:
             for server in servers:
                 server.checkout = ROOT
                 server.start()
-        site.manage(*arguments_in(migrate))
+            site.manage(*arguments_in(migrate))  # On MariaDB, a cancel can also deadlock with a schema change.
         site.start_instances()
         site.wait_for_orders()
         restart_webs(site)

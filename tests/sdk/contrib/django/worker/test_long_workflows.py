@@ -99,11 +99,11 @@ def test_the_immediate_backend_converts_values_and_retries_nothing(tasks, settin
     assert tasks.three_flaky_steps.enqueue().errors[-1].exception_class is OSError
 
 
-def test_step_retry_applies_only_to_django_tasks_with_steps(tasks, settings):
+def test_step_retry_applies_only_to_tasks_with_steps(tasks, settings):
     settings.TASKS = {"default": {"BACKEND": ORBIT, "OPTIONS": {"DEFAULTS": {"step_retry": 4}}}}
 
     assert (options_of(tasks.reminds).step_retry.max_attempts, options_of(tasks.echo).step_retry) == (4, None)
     with pytest.raises(compat.InvalidTaskError, match="step_retry needs steps=True"):
         task(step_retry=2)(tasks.now)
-    with pytest.raises(ConfigError, match="step_retry"):
-        App().task(steps=True, step_retry=2)(tasks.now)
+    with pytest.raises(ConfigError, match="step_retry needs steps=True"):
+        App().task(step_retry=2)(tasks.now)

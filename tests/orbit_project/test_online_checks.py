@@ -20,6 +20,8 @@ def migrate(*, backwards=False, operations=None):
     migration = loader.graph.nodes[KEY]
     # SQLite rebuilds a table from this state, so the state must have the columns that later migrations have added.
     state = loader.project_state()
+    # A later migration has dropped the table of failures.
+    migration.operations = [operation for operation in migration.operations if operation.model_name != "failure"]
     for operation in migration.operations:
         state.remove_constraint("tasks_app", operation.model_name, operation.constraint.name)
     migration.operations = migration.operations[:operations]

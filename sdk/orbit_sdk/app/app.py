@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, Never, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.config import Config, QueueConfig
@@ -36,9 +36,7 @@ from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.handlers import Handlers
-
-if TYPE_CHECKING:
-    from orbit_sdk.worker.worker import Worker
+lazy from orbit_sdk.worker.worker import Worker
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -16,7 +16,7 @@ parts must leave out their own. The parameter `inherits_key` is True in that cas
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.handles import TaskHandle
@@ -39,9 +39,7 @@ from orbit_sdk.tasks.tags import Tags
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, FlowTooLarge, is_larger, shortened
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
-
-if TYPE_CHECKING:
-    from orbit_sdk.app.tasks import AppTask
+lazy from orbit_sdk.app.tasks import AppTask
 
 # Returns the priority for a part's task: the one that the caller gave the whole flow, or else the task's default.
 PriorityOf = Callable[["AppTask[Any, Any]"], int | None]

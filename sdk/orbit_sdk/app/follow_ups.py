@@ -4,7 +4,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.tasks import AppTask
@@ -15,9 +15,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.endings import CHECK_SECONDS, Watcher, enqueueing
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, OPTIONS, Cause, follower_kwargs, signature_warning
 from orbit_sdk.tasks.tags import inherited
-
-if TYPE_CHECKING:
-    from orbit_sdk.app.app import App
+lazy from orbit_sdk.app.app import App
 
 _log = logging.getLogger("orbit_sdk.settled")
 

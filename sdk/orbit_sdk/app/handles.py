@@ -1,7 +1,7 @@
 """The handle of a submitted task, and the errors that `get` raises."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.client.blocking import OrbitClient
@@ -14,9 +14,7 @@ from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 from orbit_sdk.worker.handling.large_flows import full_result
-
-if TYPE_CHECKING:
-    from orbit_sdk.app.app import App
+lazy from orbit_sdk.app.app import App
 
 
 class TaskNotSucceeded(OrbitError):

@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from orbit_sdk.app import sending
 from orbit_sdk.app.sending import check_before_sending, send_schedule_change
@@ -23,10 +23,8 @@ from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.schedule_refresh import DeclaredTask
 from orbit_sdk.tasks.schedules import TaskPlan, task_name_in_errors
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
-
-if TYPE_CHECKING:
-    from orbit_sdk.app.app import App
-    from orbit_sdk.app.tasks import AppTask
+lazy from orbit_sdk.app.app import App
+lazy from orbit_sdk.app.tasks import AppTask
 
 
 def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from orbit_sdk.app.handles import Found, FoundHandle, TaskHandle
 from orbit_sdk.client import in_memory
@@ -18,10 +18,7 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.schedules import task_name_in_errors
 from orbit_sdk.tasks.submission_rules import check_submission
-
-if TYPE_CHECKING:
-    from orbit_sdk.app.app import App
-
+lazy from orbit_sdk.app.app import App
 
 T = TypeVar("T")
 

@@ -47,9 +47,9 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
+lazy from orbit_sdk.app.app import App
 
 if TYPE_CHECKING:
-    from orbit_sdk.app.app import App
     from orbit_sdk.app.delay_types import DelayMethod
 
 

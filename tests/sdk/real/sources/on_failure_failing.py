@@ -4,7 +4,7 @@ from datetime import timedelta
 from django.dispatch import receiver
 from django.utils import timezone
 from orbit_sdk import RetryPolicy, Unknown
-from orbit_sdk.contrib.django.compat import task_finished
+from django.tasks.signals import task_finished
 from orbit_sdk.contrib.django.models import OutboxEntry
 
 

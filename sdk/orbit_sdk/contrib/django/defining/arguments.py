@@ -5,15 +5,12 @@ these arguments, so that they can be restored.
 """
 
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
+from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
 from orbit_sdk.contrib.django.defining.payloads import Call
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.call_types import CallTypes
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
 
 _cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)  # The cache has room for as many tasks as one worker can have.
 

@@ -1,16 +1,13 @@
 """Finds the *follower* of a Django task: the task that its option `on_failure` or `on_settled` names."""
 
 from inspect import Signature
-from typing import TYPE_CHECKING
 
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
 from orbit_sdk.contrib.django.defining.payloads import known_task
 from orbit_sdk.contrib.django.defining.task import OrbitTask
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.follow_ups import ON_FAILURE, signature_of
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoTask
 
 
 def follower_of(task: DjangoTask, option: str, backend: HasOptions) -> OrbitTask | None:

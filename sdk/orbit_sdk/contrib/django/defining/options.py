@@ -8,14 +8,12 @@ from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import NAMES, TaskOptions
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoTask
 
 # Two tasks with the same key or alias could not be told apart.
 _ONLY_FOR_ONE_TASK = ("key", "aliases")

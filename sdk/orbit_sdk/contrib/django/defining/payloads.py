@@ -16,15 +16,13 @@ outbox entry or from Orbit.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.options import options_of
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoTask
 
 VERSION = "v1"  # of the handler of every Django task
 EXPECTED = 'the payload must be {"args": […], "kwargs": {…}}, with or without "priority" and "id"'

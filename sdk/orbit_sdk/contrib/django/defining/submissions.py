@@ -18,12 +18,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from django.conf import settings
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.arguments import encoded
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, declared_task, read_payload
@@ -35,9 +35,6 @@ from orbit_sdk.tasks.calls import NO_TENANTS, CallBuilder, Scope
 from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters, parameters_of
 from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.compat import DjangoTask
 
 _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 

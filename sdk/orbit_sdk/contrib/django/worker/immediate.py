@@ -14,7 +14,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import Any, NoReturn, Self
+
+from django.tasks.backends.immediate import ImmediateBackend
 
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
@@ -43,9 +45,6 @@ from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.outcomes import Fail, Report, failure
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
-
-if TYPE_CHECKING:
-    from django.tasks.backends.immediate import ImmediateBackend
 
 STEPS_MAX = 1000  # as on a server
 # The results of the calls that the running workflow and its descendants have made, by their keys.

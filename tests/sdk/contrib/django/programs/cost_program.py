@@ -142,7 +142,7 @@ class CostChecks(unittest.TestCase):
                 self.assertEqual([one.connection for one in opened], [None] * len(opened))
 
     def test_receivers_read_the_values_of_the_enqueue(self) -> None:
-        from orbit_sdk.contrib.django.compat import task_finished, task_started
+        from django.tasks.signals import task_finished, task_started
 
         received = []
 

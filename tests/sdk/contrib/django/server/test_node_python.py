@@ -39,6 +39,7 @@ def node(tmp_path, settings, monkeypatch):
     (tmp_path / WHEEL).touch()
     metadata = tmp_path / f"orbit_sdk-{VERSION}.dist-info"
     metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: orbit-sdk\n")
     (metadata / "direct_url.json").write_text(json.dumps({"url": (tmp_path / "sdk.whl").as_uri(), "archive_info": {}}))
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(publication, "PUBLISHED_FROM", "")

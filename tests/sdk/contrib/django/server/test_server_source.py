@@ -37,6 +37,7 @@ class Project:
         self.python = self.program("environment/bin/python")
         self.metadata = folder / "packages" / f"orbit_sdk-{VERSION}.dist-info"
         self.metadata.mkdir(parents=True)
+        (self.metadata / "METADATA").write_text("Name: orbit-sdk\n")
 
     def program(self, name: str) -> Path:
         path = self.file(name)

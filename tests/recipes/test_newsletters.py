@@ -25,7 +25,8 @@ def smtp():
 
 @pytest.fixture(scope="module")
 def shop(smtp, start_recipe):
-    settings = program_source(__file__, "newsletters_settings") + f"EMAIL_PORT = {smtp.port}"
+    settings = program_source(__file__, "newsletters_settings")
+    settings += f"MAILERS['default']['OPTIONS']['port'] = {smtp.port}"
     return start_recipe("newsletters", after={"settings.py": settings})
 
 

@@ -4,7 +4,7 @@ Payloads, results and errors need the permission to read, even in the response t
 may have a parent or a plan outside it, and the IDs of such objects are left out.
 """
 
-import os.path
+import operator
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
@@ -125,7 +125,7 @@ def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tupl
         return visible_plans, None
     # Keep the hidden ID up to the first digit in which it differs from the next plan's, and fill up with "f". For
     # example, between a137 and a582 the result is a1ff. It sorts before the next plan, and not before the hidden one.
-    common_digits = len(os.path.commonprefix([last_id, next_id]))
+    common_digits = list(map(operator.eq, last_id, next_id, strict=True)).index(False)
     return visible_plans, last_id[: common_digits + 1].ljust(len(last_id), "f")
 
 

@@ -53,11 +53,14 @@ def test_the_environment_of_the_tests_is_the_pinned_one(group):
     assert {name: metadata.version(name) for name in expected} == expected
 
 
-def test_the_range_of_django_has_the_tested_versions():
+def test_the_pins_have_the_tested_versions_of_django():
     pinned = [pins(f"django/{OLDEST_DJANGO}")["django"], pins("server")["django"]]
 
     assert tuple(version.rpartition(".")[0] for version in pinned) == DJANGO_VERSIONS
-    assert all(version in RANGES["django"] for version in pinned)
+
+
+def test_the_older_pins_are_within_the_ranges():
+    assert [name for name, version in pins(f"django/{OLDEST_DJANGO}").items() if version not in RANGES[name]] == []
 
 
 def test_the_servers_extras_repeat_the_ranges_of_the_sdk():

@@ -132,6 +132,23 @@ PAGE_TESTS = (
     "tests/admin/test_pages.py::TestEveryPage::test_nothing_is_loaded_from_outside_and_no_script_is_inline",
     "tests/orbit_project/test_page_headers.py",
 )
+# Together, these use each of the server's other libraries.
+LIBRARY_TESTS = (
+    *(f"tests/orbit_project/serving/test_{name}.py" for name in ("http_doors", "websockets", "proxies")),
+    "tests/orbit_project/serving/test_subscriptions.py",
+    "tests/orbit_project/serving/test_orbit_serve.py"
+    "::test_pages_have_their_scripts_and_styles_without_a_command_that_collects_them",
+    "tests/orbit_project/test_requirements.py",
+    "tests/orbit_project/test_migration_rendering.py",  # It relies on internals of Django.
+    "tests/admin/test_second_factor.py",
+    "tests/tasks_app/api/test_openapi.py",
+    "--deselect=tests/tasks_app/api/test_openapi.py::test_the_document_is_openapi_3_1_and_valid",
+    "tests/tasks_app/domain/plans/test_cron_syntax.py",
+    "tests/tasks_app/domain/test_webhooks.py",
+    "--deselect=tests/tasks_app/domain/test_webhooks.py::test_a_killed_node_loses_nothing",
+    "tests/test_metrics.py",
+    "tests/test_traces.py::test_submit_claim_and_run_are_one_trace",
+)
 # pytest collects these files only when they are named.
 PROJECT_TESTS = tuple(
     str(path.relative_to(ROOT))
@@ -153,6 +170,6 @@ DJANGO_MATRIX = {
     ],
     "server": [
         Part(f"server on Django {OLDEST_DJANGO}", engine, "", paths=paths, django=OLDEST_DJANGO)
-        for engine, paths in ((POSTGRESQL, (*DATABASE_TESTS, *PAGE_TESTS)), (SQLITE, DATABASE_TESTS))
+        for engine, paths in ((POSTGRESQL, (*DATABASE_TESTS, *PAGE_TESTS, *LIBRARY_TESTS)), (SQLITE, DATABASE_TESTS))
     ],
 }

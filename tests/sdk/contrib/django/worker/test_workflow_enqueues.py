@@ -1,6 +1,7 @@
 """A workflow runs from its first line in every attempt, and enqueues each task once all the same."""
 
 import asyncio
+import inspect
 import secrets
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -59,7 +60,7 @@ def either_way(request, settings, orbit):
 
 def start(body, **options):
     defined["body"] = body
-    function = async_workflow if asyncio.iscoroutinefunction(body) else workflow
+    function = async_workflow if inspect.iscoroutinefunction(body) else workflow
     return task(function, takes_context=True, **{"steps": True, **options}).enqueue()
 
 

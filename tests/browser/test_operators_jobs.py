@@ -29,6 +29,8 @@ def test_an_unknown_task_is_reconciled_from_the_start_page(world: World, log_in)
     page.wait_for_selector("text=Resolved. The task is")
     now = task(seen.task_id)
     assert (now.state, now.result) == ("SUCCEEDED", '{"n": 1.10}')
+    page.wait_for_load_state()
+    assert page.get_attribute("html", "data-orbit-scripts") == "working"
 
 
 def test_somebody_who_found_the_payment_says_that_it_happened(world: World, log_in):

@@ -12,6 +12,6 @@
   root.dataset.orbitScripts = "working";
   // By this event, every deferred script has run or has failed to load.
   addEventListener("DOMContentLoaded", () => {
-    if (!window.Alpine?.$persist || typeof theme !== "function") root.dataset.orbitScripts = "not-loaded";
+    if (!window.Alpine || typeof theme !== "function") root.dataset.orbitScripts = "not-loaded";
   });
 })();

@@ -164,25 +164,26 @@ def test_users_see_only_their_own_jobs(visit):
 
 
 def test_an_operator_finds_the_tasks_of_one_order(shop, visit, picture):
+    # A short number would also match the prefix of some random key.
     page = visit("/orbit/admin/tasks_app/task/", "view_orbit", "operate_orbit")
-    for call in ("pack.enqueue(22)", "pack.enqueue(order_id=22)", "pack.enqueue(122)"):
+    for call in ("pack.enqueue(471122)", "pack.enqueue(order_id=471122)", "pack.enqueue(1471122)"):
         shop.web(f"{SHOP}.{call}.wait({SECONDS}).id")
-    shop.web(f"{SHOP}.export.using(tags='order:22').enqueue([]).wait({SECONDS}).id")
+    shop.web(f"{SHOP}.export.using(tags='order:471122').enqueue([]).wait({SECONDS}).id")
     rows = page.locator("#result_list .orbit-call")
 
-    for words, count in (("order:22", 3), ("22", 2), ("order_id=22", 1)):
+    for words, count in (("order:471122", 3), ("471122", 2), ("order_id=471122", 1)):
         page.fill("#searchbar", words)
         with page.expect_navigation():
             page.press("#searchbar", "Enter")
         assert rows.count() == count, words
 
-    page.goto("/orbit/admin/tasks_app/task/?q=customer_id%3D22")
+    page.goto("/orbit/admin/tasks_app/task/?q=customer_id%3D471122")
     picture(page, "recipe-positional")
     with page.expect_navigation():
-        page.get_by_role("link", name="Search for “22”").click()
+        page.get_by_role("link", name="Search for “471122”").click()
     assert rows.count() == 2
 
     with page.expect_navigation():
-        page.get_by_role("link", name="order:22", exact=True).first.click()
+        page.get_by_role("link", name="order:471122", exact=True).first.click()
     assert rows.all_inner_texts() == ["shop.tasks.export", "shop.tasks.pack", "shop.tasks.pack"]
     picture(page, "recipe-order")

@@ -46,7 +46,8 @@ class Enqueueing(TestCase):
             older, newer = echo.enqueue(1), echo.enqueue(2)
 
         self.assertEqual(ended(newer).return_value, [[2], {}])
-        self.assertEqual((ended(older).status, older.metadata["superseded_by"]), ("FAILED", newer.id))
+        self.assertEqual(ended(older).status, "FAILED")
+        self.assertEqual(echo.get_result(older.metadata["superseded_by"]).return_value, [[2], {}])
 
     def test_a_task_commits_with_its_transaction(self):
         with transaction.atomic():

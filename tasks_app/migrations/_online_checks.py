@@ -47,15 +47,18 @@ class AddCheckOnline(migrations.AddConstraint):
 
     def _add_and_validate(self, model: Any, schema_editor: Any) -> None:
         connection, table, name = schema_editor.connection, model._meta.db_table, self.constraint.name
-        if not self._exists(model, connection):
+        is_shown = schema_editor.collect_sql  # `sqlmigrate` must not depend on which tables exist.
+        if is_shown or not self._exists(model, connection):
             with transaction.atomic(connection.alias):  # Queries wait behind the request for the lock, so it gives way.
                 schema_editor.execute(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
                 schema_editor.execute(f"{self.constraint.create_sql(model, schema_editor)} NOT VALID", None)
-        with connection.cursor() as cursor:
-            cursor.execute(_IS_VALIDATED, [table, name])
-            is_validated = cursor.fetchone() is not None
-        if not is_validated:  # Otherwise a retry would wait for any VACUUM of the table.
+        if is_shown or not self._is_validated(table, connection):  # A retry would wait for any VACUUM of the table.
             schema_editor.execute(f"ALTER TABLE {table} VALIDATE CONSTRAINT {name}")
+
+    def _is_validated(self, table: str, connection: Any) -> bool:
+        with connection.cursor() as cursor:
+            cursor.execute(_IS_VALIDATED, [table, self.constraint.name])
+            return cursor.fetchone() is not None
 
     def _exists(self, model: Any, connection: Any) -> bool:
         with connection.cursor() as cursor:

@@ -150,7 +150,7 @@ def test_a_setting_that_a_session_cannot_override_stops_the_start(
 
 def test_an_outbox_is_sent_from_a_server_that_logs_statements(url: str, administrator: Any, tenant: Tenant):
     namespace = Namespace.objects.get(namespace_id=tenant.namespace_id)
-    request = json.dumps({**task_request("unused"), "queue": "mail"})
+    request = json.dumps(task_request("mail")).replace('"queue_id"', '"queue"')
     administrator.execute(
         "INSERT INTO orbit.orbit_outbox_outboxentry (`key`, key_digest, request, state, attempts, task_id, error_code,"
         " error_message, next_attempt_at, created_at, updated_at)"

@@ -1,5 +1,6 @@
 # A test may join this source with others, which define or use some of its names.
 # ruff: noqa: F401
+import ctypes.util
 import os
 import select
 import selectors

@@ -79,6 +79,8 @@ class RecipeProject:
     def mails(self) -> list[Message]:
         """Return the mails that the project has sent so far, in no particular order."""
         texts = [
-            text for path in self.folder.glob("mail/*") for text in path.read_bytes().split(b"-" * 79 + b"\n")[:-1]
+            text
+            for path in self.folder.glob("mail/*")
+            for text in path.read_bytes().split(b"\n" + b"-" * 79 + b"\n")[:-1]
         ]
         return [message_from_bytes(text, policy=default_policy) for text in texts]

@@ -44,8 +44,7 @@ def test_one_process_per_core_serves_http_and_storage_nodes_without_linux_calls(
 
 
 def test_one_process_per_core_is_refused_where_the_number_of_cores_is_unknown(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.delattr(os, "sched_getaffinity", raising=False)
-    monkeypatch.setattr(os, "cpu_count", lambda: None)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: None)
 
     with pytest.raises(CommandError, match=r"--processes 0: .* specify the number of processes"):
         call_command("orbit_serve", "--processes", "0")

@@ -88,8 +88,7 @@ class Command(BaseCommand):
             self._supervise(listener, roles, drain_timeout, processes)
 
     def _one_process_per_core(self) -> int:
-        # Only some systems, Linux among them, report which cores this process may use.
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+        cores = os.process_cpu_count()
         if cores is None:
             raise CommandError("--processes 0: cannot detect the number of cores; specify the number of processes")
         if cores > PROCESSES_MAX:

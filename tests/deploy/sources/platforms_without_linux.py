@@ -13,7 +13,7 @@ from prometheus_client import ProcessCollector
 
 sysconfig.get_config_vars()  # loads a module that is named after the real platform
 sys.platform = "darwin"
-os.cpu_count = lambda: 2
+os.process_cpu_count = lambda: 2
 selectors.DefaultSelector = selectors.PollSelector
 ProcessCollector.collect = lambda self: []  # its result where there is no /proc
 for module, names in {

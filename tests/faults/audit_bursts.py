@@ -20,6 +20,7 @@ class Debounced(NamedTuple):
     task_id: str
     burst: tuple[str, int, str]  # queue, handler and debounce key
     debounce: dict[str, Any]
+    is_from_outbox: bool
     state: str
     attempts: int
     superseded_by: str | None
@@ -37,6 +38,9 @@ def audit_bursts(database: Database, history: list[dict[str, Any]]) -> Report:
     report.faults += [f"task {task_id} was replaced, but is not debounced" for task_id in replaced - tasks.keys()]
     report.faults += _replaced_tasks_never_ran(tasks, history)
     report.faults += _one_waited_at_a_time(tasks, history)
+    late = {task.task_id for task in tasks.values() if _is_late(task, tasks)}
+    report.counts["debounced calls that arrived after a later one"] += len(late)
+    tasks = {task_id: task for task_id, task in tasks.items() if task_id not in late}
     client_of = {entry["task_id"]: entry["key"].rpartition("-")[0] for entry in history if entry["event"] == "accepted"}
     chains = _chains(tasks)
     in_chains = {task.task_id for chain in chains for task in chain}
@@ -60,12 +64,24 @@ def debounced_tasks(database: Database) -> dict[str, Debounced]:
     ):
         payload = json.loads(text)
         debounce = payload.get("kwargs", payload)["debounce"]  # a Django task has it as a keyword argument
-        tasks[task_id] = Debounced(task_id, (queue_id, handler_ref, debounce["key"]), debounce, *rest)
+        burst = queue_id, handler_ref, debounce["key"]
+        tasks[task_id] = Debounced(task_id, burst, debounce, "kwargs" in payload, *rest)
     return tasks
 
 
+def _is_late(task: Debounced, tasks: dict[str, Debounced]) -> bool:
+    """Whether the call left its outbox after a later one, whose waiting task replaced it on arrival."""
+    successor = tasks.get(task.superseded_by or "")
+    if successor is None or not task.is_from_outbox or task.finished_at != task.created_at:
+        return False
+    return (successor.created_at, successor.task_id) < (task.created_at, task.task_id)
+
+
 def _replaced_tasks_never_ran(tasks: dict[str, Debounced], history: list[dict[str, Any]]) -> list[str]:
-    """A replaced task is CANCELED without an attempt, and names a task of the same burst that replaced no other."""
+    """A replaced task is CANCELED without an attempt, and names a task of the same burst that replaced no other.
+
+    Late calls are the exception: one task can replace any number of them.
+    """
     ran = {entry["task_id"] for entry in history if entry["event"] == "started"}
     faults = []
     for task in tasks.values():
@@ -77,7 +93,9 @@ def _replaced_tasks_never_ran(tasks: dict[str, Debounced], history: list[dict[st
             faults.append(f"task {task.task_id} was replaced, but has started")
         if task.superseded_by not in tasks or tasks[task.superseded_by].burst != task.burst:
             faults.append(f"task {task.task_id} was replaced by {task.superseded_by}, which is not of its burst")
-    successors = Counter(task.superseded_by for task in tasks.values() if task.superseded_by)
+    successors = Counter(
+        task.superseded_by for task in tasks.values() if task.superseded_by and not _is_late(task, tasks)
+    )
     return faults + [f"task {task_id} replaced {count} tasks" for task_id, count in successors.items() if count > 1]
 
 

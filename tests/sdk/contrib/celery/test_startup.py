@@ -32,6 +32,12 @@ QUERYING_CHECK = """
 import django.core.checks, django.db
 django.core.checks.register(lambda **_: django.db.connection.ensure_connection() or [])
 """
+LOST_CONNECTION = """
+import django.db, django.db.backends.base.introspection as introspection
+def lose_connection(*args, **kwargs):
+    raise django.db.OperationalError("the server closed the connection")
+introspection.BaseDatabaseIntrospection.table_names = lose_connection
+"""
 GEVENT = """
 import sys, types
 sys.modules["gevent.monkey"] = types.SimpleNamespace(is_module_patched=lambda name: name == "threading")
@@ -82,6 +88,14 @@ def test_a_failure_before_celery_sets_up_logging_is_in_the_file(start, log, sett
 
     assert worker.process.wait(SECONDS) == status, worker.output()
     assert reason in log()
+
+
+def test_a_connection_that_is_lost_during_the_start_is_reported_in_one_line(start, log):
+    worker = start(LOST_CONNECTION)
+
+    assert worker.process.wait(SECONDS) == 1, worker.output()
+    assert "the database cannot be used: the server closed the connection" in log()
+    assert "Traceback" not in log()
 
 
 def test_warnings_and_the_servers_error_are_in_a_file_that_the_project_leaves_out(start, log, tmp_path):

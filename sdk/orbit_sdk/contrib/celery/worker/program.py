@@ -29,6 +29,7 @@ from celery.beat import EmbeddedService
 from celery.utils.text import str_to_list
 from django.core.checks import run_checks
 from django.core.management.base import CommandError
+from django.db import InterfaceError, OperationalError
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.errors import unsupported
@@ -49,6 +50,7 @@ from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.internals.django import mark_as_from_command_line
 from orbit_sdk.limits import NAME_LENGTH_MAX
+from orbit_sdk.shared.command_errors import database_errors_in_one_line
 from orbit_sdk.worker.reporting.child_logging import repeat_in_children
 from orbit_sdk.worker.running.stuck import WorkerStuck
 from orbit_sdk.worker.running.system.orphans import guard_against_orphans
@@ -349,7 +351,7 @@ def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
     """Print and log an expected error from the block, and exit with its status. Log any other to the file."""
     with log_file.recording_crash():
         try:
-            with orbit.command_errors():
+            with database_errors_in_one_line(CommandError, OperationalError, InterfaceError), orbit.command_errors():
                 yield
         except CommandError as error:
             # Celery redirects stderr only after it has set up logging, so a redirection shows that there is a log.

@@ -2,6 +2,8 @@
 
 import os
 import random
+import re
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -16,6 +18,9 @@ from tests.support.python import PythonProcess, run_python
 from tests.support.server import COMMAND_SECONDS_MAX, ROOT, Credentials
 
 WEB, RELAY, WORKER = "web process", "relay", "Django worker"
+# The last line of a worker that could not check its database at its start, and leaves it to be started again.
+FAILED_START = re.compile(r"Error: (the database cannot be used|cannot connect to the project's database)[^\n]*\s*\Z")
+START_BYTES_MAX = 16_384
 
 
 class Project:
@@ -30,9 +35,13 @@ class Project:
         self.roles: dict[str, str] = {}
         self.exits: list[str] = []  # of processes that nobody had asked to end
         self._commands: dict[str, tuple[str, Sequence[str]]] = {}  # by name: its node, its module and arguments
+        self._is_closed = threading.Event()
+        self._restarting = threading.Lock()
+        self._log_starts: dict[str, int] = {}  # by the name of a started worker: where its output begins
         migrate = "-m", "django", "migrate", "--run-syncdb", "--skip-checks"
         done = run_python(*migrate, env=self._environ("migrate"), cwd=folder, timeout=COMMAND_SECONDS_MAX)
         assert done.returncode == 0, done.stderr
+        threading.Thread(target=self._repeat_failed_starts, daemon=True).start()
 
     @property
     def _url(self) -> str:
@@ -47,7 +56,10 @@ class Project:
     @contextmanager
     def killed(self, name: str) -> Iterator[None]:
         """Kills the process, and starts it again after the block."""
-        if (code := self.processes[name].poll()) is not None:
+        with self._restarting:
+            has_failed_to_start = self._has_failed_to_start(name)
+            self._log_starts.pop(name, None)
+        if (code := self.processes[name].poll()) is not None and not has_failed_to_start:
             self.exits.append(f"{name} ended by itself with {code}: {self._log(name).read_text()[-1500:]}")
         self.processes[name].kill()
         self.processes[name].wait()
@@ -57,6 +69,7 @@ class Project:
             self._start(name)
 
     def close(self) -> None:
+        self._is_closed.set()
         if self._proxy:
             self._proxy.close()
 
@@ -82,7 +95,27 @@ class Project:
         url, arguments = self._commands[name]
         environ = self._environ(name) | {"ORBIT_URL": url, "ORBIT_CREDENTIALS_FILE": str(self.tenant.path)}
         log = self._log(name)
+        log.touch()
+        log_start = log.stat().st_size
         self.processes[name] = PythonProcess(["-m", *arguments], env=environ, cwd=self._folder, stdout=log, stderr=log)
+        if self.roles[name] == WORKER:
+            self._log_starts[name] = log_start
+
+    def _repeat_failed_starts(self) -> None:
+        """Acts as the process manager that the manual asks for, but only if a fault has hit a worker's start."""
+        while not self._is_closed.wait(1):
+            with self._restarting:
+                for name in list(self._log_starts):
+                    if self._has_failed_to_start(name) and self.processes[name].poll() is not None:
+                        self._start(name)
+
+    def _has_failed_to_start(self, name: str) -> bool:
+        if name not in self._log_starts:
+            return False
+        with self._log(name).open("rb") as log:
+            log.seek(self._log_starts[name])
+            output = log.read(START_BYTES_MAX).decode(errors="replace")
+        return FAILED_START.search(output) is not None and ": queues " not in output
 
     def _log(self, name: str) -> Path:
         return self._folder / f"{name}.log"

@@ -46,7 +46,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
     parents = ParentWaker()
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
-        Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),
+        Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load, due_at=sweeps.next_due_at),
         Loop("resource keys", 1.0, _recheck_keys_and_sequences, load=load),
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),
         Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),  # Once a plan has fired, more may be due.

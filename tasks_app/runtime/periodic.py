@@ -4,6 +4,7 @@ A failing loop logs once, retries with a growing pause, and logs when it recover
 """
 
 import itertools
+import math
 import random
 import threading
 import time
@@ -18,6 +19,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 
 JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # per run, so that one loop does not monopolize the database
+PAUSE_SECONDS_MIN = 0.05  # before a run that `due_at` has brought forward
 PAUSE_SECONDS_MAX = 30.0
 _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1,024 failures.
 
@@ -32,7 +34,8 @@ class Loop:
     """Calls `work` every `seconds`, and at once when `wake` is set or `work` has returned True.
 
     With `runs_at_stop`, the loop does one last batch when it stops, of `last_work` if given. With `paces_itself`,
-    `work` pauses between its batches, so a run has no limit on their number.
+    `work` pauses between its batches, so a run has no limit on their number. `due_at` returns the monotonic time at
+    which work is known to become due, and the loop runs then if that is sooner.
     """
 
     def __init__(
@@ -46,12 +49,14 @@ class Loop:
         runs_at_stop: bool = False,
         last_work: Callable[[], None] | None = None,
         paces_itself: bool = False,
+        due_at: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self.name = name
         self.seconds = seconds
         self._work = work
         self._load = load
         self._paces_itself = paces_itself
+        self._due_at = due_at
         self._last_work = (last_work or work) if runs_at_stop else None
         self._wake = wake or threading.Event()
         self._idle_until = 0.0
@@ -108,6 +113,8 @@ class Loop:
         pause = _pause(self.seconds, failures)
         if self._has_skipped:  # An idle loop can sleep for longer, because `set_idle(False)` wakes it.
             pause = max(pause, self._idle_until - time.monotonic())
+        elif not failures:
+            pause = min(pause, max(self._due_at() - time.monotonic(), PAUSE_SECONDS_MIN))
         is_woken = self._wake.wait(min(pause, threading.TIMEOUT_MAX))
         if is_woken:
             self._wake.clear()

@@ -1,6 +1,7 @@
 """The loops of maintenance: pace, outages, stopping. What they do to tasks is in test_leases.py and tests/tasks_app."""
 
 import threading
+import time
 from collections.abc import Iterator
 from unittest.mock import Mock
 
@@ -203,3 +204,9 @@ def test_an_idle_loop_sleeps_through_its_intervals_until_it_has_work(run, work: 
     assert wake.wait.call_count <= 3
     loop.set_idle(False)
     eventually(lambda: work.calls > 2)
+
+
+def test_a_loop_runs_when_known_work_is_due_before_its_interval_ends(work: Work, run) -> None:
+    run(Loop("due", 3600, work, due_at=time.monotonic))
+
+    eventually(lambda: work.calls >= 2)

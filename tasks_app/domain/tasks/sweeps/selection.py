@@ -6,6 +6,7 @@ The oldest tasks come first, so a few that cannot be swept would fill every batc
 while, the busy tasks, and the tasks and applications whose sweep has failed.
 """
 
+import math
 import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
@@ -48,6 +49,7 @@ class BatchSelector:
         self.last = ""  # the ID of the application that was served last; at first, "" sorts before every ID
         # The applications whose tasks were due or nearly due at the last sweep, each with its earliest `wake_at`.
         self.expected: Sequence[tuple[str, int]] = ()
+        self.next_due_at = math.inf  # the first of those times that is still ahead, in monotonic seconds
 
     def next_batch(self, load: Load) -> Batch:
         """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first.
@@ -127,6 +129,8 @@ class BatchSelector:
         came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]
         publish(*(Hint(HintKind.CAME_DUE, application_id=application_id) for application_id in came_due))
         self.expected = due_by_application(tx, now_us + LOOKAHEAD_US)
+        waits_us = (wake_at - now_us for _, wake_at in self.expected if wake_at > now_us)
+        self.next_due_at = time.monotonic() + min(waits_us, default=math.inf) / US_PER_SECOND
         return {application_id for application_id, wake_at in self.expected if wake_at <= now_us}
 
 

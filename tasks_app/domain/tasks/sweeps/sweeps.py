@@ -46,6 +46,11 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     return Swept(len(due), changed, more)
 
 
+def next_due_at() -> float:
+    """Returns the monotonic time at which a task that the last sweep saw becomes due, or infinity."""
+    return _selector.next_due_at
+
+
 def next_sweep_sql(tx: Tx) -> str:
     """Returns a query for the time from which sweeps are needed, which is shortly before the first task is due."""
     # The last sweep saw tasks that are due or nearly due. Even if another server sweeps them, this one must sweep to

@@ -24,7 +24,7 @@ from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 
 SWEEP_ROWS = 20_000  # parents checked per sweep; the next sweep continues after them
-HINT_BATCH_SECONDS = 0.05  # hints that arrive within this time are checked together
+HINT_BATCH_SECONDS = 0.05  # between two checks of hints, so that a stream of them is checked in batches
 FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
 _HINTS_MAX = 10_000  # further ones are left to the sweep
 
@@ -36,6 +36,7 @@ class ParentWaker:
         self.wakeup = threading.Event()
         self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
         self._is_listening = False
+        self._next_check_at = 0.0  # in monotonic seconds
         self._after = ""  # the ID of the child after which the sweep continues; "" starts from the beginning
 
     def step(self) -> None:
@@ -62,7 +63,8 @@ class ParentWaker:
         """Returns the hinted parents whose watched child has ended."""
         if not self._hinted:
             return []
-        time.sleep(HINT_BATCH_SECONDS)
+        time.sleep(max(0.0, self._next_check_at - time.monotonic()))
+        self._next_check_at = time.monotonic() + HINT_BATCH_SECONDS
         hinted = sorted({self._hinted.popleft() for _ in range(len(self._hinted))})
         # A wait without a `child_id` is not a wait for children, or is over.
         rows = _watched(f"child_id IS NOT NULL AND task_id IN ({dialect.placeholders(hinted)})", hinted)

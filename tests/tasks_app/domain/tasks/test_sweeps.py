@@ -1,5 +1,8 @@
 """Sweeps: what time does to tasks, by the row's own policy, and never by an old reading."""
 
+import math
+import time
+
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -277,3 +280,14 @@ def test_the_holder_of_a_swept_attempt_is_notified(tenant: Tenant, reserved: Off
     revoked = {(one.task_id, one.session_id, one.detail) for one in told if one.kind is HintKind.ATTEMPT_REVOKED}
     assert revoked == {(f.id_of(offer), tenant.session_id, "LEASE_LOST") for offer in (reserved, running)}
     assert {hint.task_id for hint in told if hint.kind is HintKind.WORK_ADDED} == {f.id_of(reserved)}
+
+
+def test_a_sweep_says_when_the_next_task_is_due(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(selection, "LOOKAHEAD_US", 3600 * 10**6)
+    sweeps.sweep_due()
+    assert sweeps.next_due_at() == math.inf
+
+    f.submit(tenant, delay_ms=600_000)
+    sweeps.sweep_due()
+
+    assert sweeps.next_due_at() - time.monotonic() == pytest.approx(600, abs=60)

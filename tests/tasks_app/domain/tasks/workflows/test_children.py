@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Iterator, Sequence
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from django.db import connection
@@ -200,3 +201,15 @@ def test_two_last_children_that_end_at_the_same_moment_bring_the_parent_back(
     assert (outcomes, looking.result()) == ([None, None], None)
     parents.step()
     assert f.rows_of("orbit_task", "state = 'SCHEDULED'") == []
+
+
+def test_only_a_hint_that_follows_another_waits_for_its_batch(tenant: Tenant, parents: ParentWaker, monkeypatch):
+    pauses: list[float] = []
+    monkeypatch.setattr(children, "time", SimpleNamespace(monotonic=lambda: 1000.0, sleep=pauses.append))
+    _, running = family(tenant, 2)
+
+    for offer in running:
+        f.finish(offer)
+        parents.step()
+
+    assert pauses == [0, pytest.approx(children.HINT_BATCH_SECONDS)]

@@ -26,6 +26,7 @@ class Task(NamedTuple):
     key: Key
     attempts: int
     released_at: float = math.inf  # when it was asked to stop, became UNKNOWN or reached its deadline
+    resumed_at: float = 0  # when it last left UNKNOWN to run again, and so could be joined again
 
 
 class Call(NamedTuple):
@@ -54,7 +55,7 @@ def audit_unique(tasks: Sequence[Task], history: list[dict[str, Any]]) -> Report
     for task_id, earlier in previous.items():
         if (created_at := by_id[task_id].created_at) < min(earlier.finished_at, earlier.released_at):
             faults.append(f"tasks {earlier.task_id} and {task_id} were both unfinished with one unique key")
-        else:
+        elif earlier.resumed_at < created_at:
             ended_by[earlier.task_id] = min(ended_by[earlier.task_id], created_at)
     for call in calls:
         if call.task_id not in by_id or by_id[call.task_id].key != call.key:
@@ -69,15 +70,18 @@ def audit_unique(tasks: Sequence[Task], history: list[dict[str, Any]]) -> Report
 def unique_tasks(database: Database) -> list[Task]:
     """The clients' tasks. `audit_outbox` checks those of the shop."""
     tasks = []
-    for created_at, finished_at, task_id, attempts, deadline_at, canceled_at, *key in database.rows(
+    for created_at, finished_at, task_id, attempts, deadline_at, canceled_at, resumed_at, *key in database.rows(
         "SELECT t.created_at, t.finished_at, t.task_id, t.attempts, t.deadline_at,"
         " (SELECT MIN(e.created_at) FROM orbit_event e WHERE e.task_id = t.task_id"
         " AND e.type IN ('CANCEL_REQUESTED', 'UNKNOWN')),"
+        " (SELECT MAX(e.created_at) FROM orbit_event e WHERE e.task_id = t.task_id"
+        " AND e.type = 'RECONCILED' AND e.state IN ('READY', 'SCHEDULED')),"
         " t.queue_id, h.handler, t.unique_key FROM orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
         " WHERE t.unique_key IS NOT NULL AND h.handler NOT LIKE '%.shop.tasks.%'"
     ):
         released_at = min(deadline_at or math.inf, canceled_at or math.inf) / US
-        tasks.append(Task(created_at / US, (finished_at or math.inf) / US, task_id, tuple(key), attempts, released_at))
+        task = Task(created_at / US, (finished_at or math.inf) / US, task_id, tuple(key), attempts, released_at)
+        tasks.append(task._replace(resumed_at=(resumed_at or 0) / US))
     return tasks
 
 

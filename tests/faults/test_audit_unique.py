@@ -60,3 +60,10 @@ def test_the_next_task_may_follow_a_cancel_request_or_a_deadline(released_at: in
     report = audit_unique([SECOND, FIRST._replace(finished_at=50, released_at=released_at)], [])
 
     assert len(report.faults) == faults
+
+
+@pytest.mark.parametrize(("resumed_at", "faults"), [(0, 1), (41, 0)])
+def test_a_task_that_gave_up_its_key_can_be_joined_only_after_a_retry(resumed_at: float, faults: int) -> None:
+    first = FIRST._replace(finished_at=50, released_at=20, resumed_at=resumed_at)
+
+    assert len(audit_unique([first, SECOND], call("x-1", 45, "a")).faults) == faults

@@ -30,7 +30,6 @@ def for_each_call[T](calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str
 
 
 def prefix_call_index(error: Exception, index: int) -> None:
-    """Begin the error's message with the position of the call that caused it."""
     error.args = (f"calls[{index}]: {error}",)
 
 
@@ -70,7 +69,7 @@ def _checked_sizes(client: OrbitClient, items: Sequence[BatchItem]) -> list[int]
     first_with_key: dict[str, BatchItem] = {}
     for index, item in enumerate(items):
         try:
-            item.task.as_json(client.credentials)  # The result is not needed: this raises for an invalid task.
+            item.task.as_json(client.credentials)  # This raises for an invalid task.
             sizes.append(_payload_size(item.task.payload))
             if first_with_key.setdefault(item.key, item) != item:
                 raise InvalidRequest("key", f"{item.key!r} is also the key of an earlier call with different content")
@@ -114,9 +113,9 @@ def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[
 
 
 def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted | None]:
-    """Submit a batch. Return each item's receipt, or None for an item that is not known to be accepted.
+    """Return each item's receipt, or None if it is not known to be accepted.
 
-    Errors are not raised: the caller submits each such item alone, which succeeds or reveals the item's own error.
+    Errors are not raised, because submitting such an item alone succeeds or reveals its own error.
     """
     try:
         result = client.submit_tasks(batch)
@@ -126,7 +125,6 @@ def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted
 
 
 def _submit_with_backoff(submit_one: Callable[[BatchItem], Accepted], item: BatchItem, seconds: float) -> Accepted:
-    """Submit one item, and repeat that for up to `seconds` while a limit refuses it (Exhausted)."""
     deadline = time.monotonic() + seconds
     refusals = 0
     while True:

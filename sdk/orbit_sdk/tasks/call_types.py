@@ -1,11 +1,9 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
-For `def ship(order: UUID)`, the caller's UUID is stored as a string, and the worker must turn it into a UUID again. A
-string that the caller passed for `order` must arrive as a string, though. So a converted value is *wrapped*: its JSON
-carries a mark, and only wrapped values are converted back.
+Only *wrapped* values (see `orbit_sdk.encoding`) are converted back. For `def ship(order: UUID)`, a UUID arrives as a
+UUID, and a string as a string.
 
-Below, `name` is a parameter's name, or "return" for the result. It selects the annotation. `place` is the value's path
-in error messages, such as `args[0]`.
+Below, `name` selects the annotation: it is a parameter's name, or "return" for the result.
 """
 
 import typing
@@ -27,10 +25,7 @@ from orbit_sdk.worker.outcomes import Fail
 
 
 class CallTypes:
-    """Converts the arguments and results of one task.
-
-    With `decimals_are_json`, a Decimal is a number, which needs no annotation.
-    """
+    """Converts one task's arguments and results. With `decimals_are_json`, a Decimal needs no annotation."""
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool, decimals_are_json: bool) -> None:
         self._function = function
@@ -78,17 +73,14 @@ class CallTypes:
         return _take_enum_members(value, self.with_tuples_and_enums(value, name))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
-        """Return the result in the form in which it is sent. Raises Fail, not retryable, if it cannot be sent."""
+        """Return the result as it is sent. Raises Fail, not retryable, if it cannot be sent."""
         try:
             return self._stored(value, "return", "result", decimals_are_json)
         except InvalidRequest as error:
             raise Fail("INVALID_RESULT", f"the result cannot be sent: {error.reason}") from None
 
     def declares_decimals_of(self, result: Any, name: str = "return") -> bool:
-        """Whether `result` contains Decimals, and the annotation of `name` would restore all of them.
-
-        Callers use this to choose between Decimals and plain numbers. The rest of `result` must already be JSON.
-        """
+        """Whether `result` contains Decimals, and the annotation would restore all of them. The rest must be JSON."""
         try:
             return is_wrapped(self._stored(result, name, "result", decimals_are_json=False))
         except InvalidRequest:
@@ -105,7 +97,6 @@ class CallTypes:
 
         Each stays as it was passed, by position or by name, because a decorator may rely on that.
         """
-        # An argument that has no parameter of its own takes the annotation of `*args` or `**kwargs`.
         names = self._positional + [self._var_positional] * len(args)  # It may be longer than needed.
         changed_args = [change(value, names[index], f"args[{index}]") for index, value in enumerate(args)]
         changed_kwargs = {}
@@ -121,16 +112,13 @@ class CallTypes:
 
     @cached_property
     def _names_with_enums(self) -> set[str]:
-        """The names whose annotation is or contains an enum."""
         return {name for name, annotation in self._annotations.items() if _names_an_enum(annotation)}
 
     def _stored(self, value: Any, name: str, place: str, decimals_are_json: bool) -> Any:
         """Return the value as JSON. Raises InvalidRequest if its annotation would not restore a converted value."""
-        # `form` is the value itself if that is JSON already, and otherwise wrapped JSON.
         form = stored(value, place, decimals_are_json=decimals_are_json)
         was_converted = form is not value and is_wrapped(form)
         if was_converted:
-            # The error message uses this to show the annotation that is needed.
             declaration = "->" if name == "return" else f"{name}:"
             require_round_trip(value, form, self._annotations.get(name, Any), place, declaration)
         return form
@@ -140,7 +128,6 @@ class CallTypes:
         return from_json(unwrapped(value), self._annotations.get(name, Any), place) if is_wrapped(value) else value
 
     def _readable(self, value: Any, name: str, place: str) -> Any:
-        """Like `_restored`, but return plain JSON for a value that does not fit its annotation."""
         try:
             return self._restored(value, name, place)
         except TypeMismatch:

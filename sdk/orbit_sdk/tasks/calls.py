@@ -39,11 +39,10 @@ class Scope:
         return name
 
     def idempotency_key(self, key: str | None) -> str | None:
-        """Return the call's idempotency key as Orbit stores it, if the call has one."""
         return key
 
     def tags(self, tags: Collection[str]) -> tuple[str, ...]:
-        """Return the tags that the call is submitted with. Raises ConfigError."""
+        """Return the call's tags as Orbit stores them. Raises ConfigError."""
         return tuple(tags)
 
     def submission(self, submission: SubmitTask) -> SubmitTask:
@@ -112,7 +111,6 @@ class CallBuilder:
         return new_outbox_key() if for_outbox else new_direct_key(), True
 
     def template(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> SubmitTask:
-        """Return the call's submission without its payload."""
         if self._shared_template is not None:
             return self._shared_template
         template = self._scope.submission(self._options.apply(self._base, args, kwargs, self._parameters))

@@ -2,8 +2,7 @@
 
 from collections.abc import Sequence
 
-# Orbit's replacements for each of Celery's options. Django tasks and App tasks differ in a few names, so the advice
-# names the first replacement that is among the `known` options.
+# Django tasks and App tasks differ in a few names, so an option can have several replacements.
 _OPTIONS: dict[object, tuple[str, ...]] = {
     "acks_late": ("retry",),
     "autoretry_for": ("retry_on",),
@@ -18,7 +17,6 @@ _OPTIONS: dict[object, tuple[str, ...]] = {
     "time_limit": ("timeout",),
 }
 _NO_FLOWS = "Flows need App tasks. In a Django task, use context.child() and context.gather()"
-# The advice for each method of a Celery task that a Django task lacks.
 DJANGO_TASK_METHODS = {
     "delay": "Use enqueue(…)",
     "apply_async": "Use using(…).enqueue(…)",

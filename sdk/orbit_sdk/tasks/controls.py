@@ -1,7 +1,6 @@
 """Cancels a task, signals it and reads its progress, for Django results and App handles alike.
 
-Both inherit their public methods from `Controls`, which validates a request and passes it to a `Control`. That is
-`DirectControl`, which calls Orbit at once, or the Django integration's class that can store the request in the outbox.
+Both inherit their public methods from `Controls`, which validates a request and passes it to a `Control`.
 """
 
 import asyncio
@@ -48,10 +47,7 @@ class Refusal(NamedTuple):
 
 
 class Control(Protocol):
-    """One way to reach a task: directly, or through a Django project's outbox.
-
-    The mixin `Controls` delegates to it.
-    """
+    """One way to reach a task: directly, or through a Django project's outbox."""
 
     def cancel(self, reason: str | None, *, children: bool | None) -> Task | None: ...
 
@@ -69,7 +65,6 @@ class Controls:
     __slots__ = ()
 
     def _control(self) -> Control:
-        """Return the way to reach this task. Each subclass implements this method and `_reader`."""
         raise NotImplementedError
 
     def _reader(self) -> TaskReader:
@@ -152,10 +147,9 @@ class DirectControl:
         return task
 
     def _cancel_alone(self, reason: str | None) -> Task:
-        """Cancel the task at whichever revision it has."""
         while True:
             task = self._client.get_task(self._task_id)
-            with suppress(RevisionConflict):  # it changed since it was read: read it again
+            with suppress(RevisionConflict):
                 return self._client.cancel_task(task.task_id, task.revision, reason=reason, children=False)
 
     def signal(self, name: str, payload: Any) -> None:
@@ -188,7 +182,6 @@ def already_signaled(name: str) -> AlreadyExists:
 
 
 def check_reason(reason: object) -> None:
-    """Raise InvalidRequest unless a cancel can have this reason."""
     if reason is not None and (not isinstance(reason, str) or not 1 <= len(reason) <= REASON_LENGTH_MAX):
         raise InvalidRequest("reason", f"must be a string of 1 to {REASON_LENGTH_MAX} characters")
 
@@ -197,7 +190,7 @@ def _check_signal(name: str, payload: Any) -> None:
     """Validate the signal now, because a later rejection by Orbit cannot be raised to the caller."""
     try:
         checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
-        # The limit on JSON nesting applies to the whole request. Its root is level 1, so the payload is at level 2.
+        # The limit on nesting applies to the whole request, whose root is level 1.
         size = len(encode_text(payload, level=2).encode())
     except ConfigError as error:
         raise InvalidRequest("name", str(error)) from None

@@ -1,7 +1,4 @@
-"""Makes Django tasks and App tasks wait while the project's main database is down, so that they use up no retries.
-
-`run_or_wait` checks the database before a task's function, and again if the function raises. During an outage, it
-raises the Suspended exception from `postponed`. That ends the attempt, and Orbit runs the task again after a pause.
+"""Makes tasks wait while the project's main database is down, so that they use up no retries.
 
 Confirming an outage opens a connection, which can block. So it happens only if an outage is *suspected*: a connection
 has failed since the database last worked.
@@ -28,8 +25,7 @@ _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
 def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) -> object:
     """Return `call()`, or raise Suspended so that the task waits for the database.
 
-    The task waits in two cases: an outage is under way before the call, or an outage makes the call fail and the task
-    may run again.
+    It waits if an outage is under way before the call, or if one makes the call fail and the task may run again.
     """
     _wait_before_start(ctx)
     try:
@@ -46,7 +42,6 @@ async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Aw
     try:
         return await call()
     except Exception as error:
-        # `failure_behind` finds the connection failure that caused a database error, if there was one.
         if outages.is_suspected(MAIN_ALIAS) or failure_behind(error) is not None:
             await asyncio.to_thread(wait_after_error, ctx, options, error)
         raise
@@ -67,12 +62,12 @@ def _wait_before_start(ctx: Context) -> None:
 
 
 def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> None:
-    """Raise Suspended if an outage caused `error` and the task may run again. Otherwise, do nothing."""
+    """Raise Suspended if an outage caused `error` and the task may run again."""
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
         state = AttemptState(ctx)
         if state.has_steps:
-            # The interrupted step may have recorded the exception, and a later attempt would only replay that record.
-            # `fail` cancels the record, so that the step runs again. `drive` blocks until that is done.
+            # The interrupted step may have recorded the exception, which a later attempt would only replay. `fail`
+            # cancels the record, so that the step runs again.
             drive(state.steps.fail(error), perform)
         raise postponed(ctx, _REASON) from error
 
@@ -82,7 +77,7 @@ def _is_in_worker() -> bool:
 
     An in-memory Orbit may advance its clock to the end of each wait, so waiting for the database would be a busy loop.
     """
-    # An in-memory Orbit runs attempts on the test's own connections. `borrowed_blocks` returns None in any other case.
+    # Only an in-memory Orbit borrows the test's connections.
     return borrowed_blocks(MAIN_ALIAS) is None
 
 
@@ -102,7 +97,7 @@ def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
 @without_retries()  # Orbit may share the database that is down.
 def _has_safe_policy(ctx: Context, *, if_unreadable: bool) -> bool:
     """Ask Orbit whether the task's retry mode is SAFE. Return `if_unreadable` if the request fails."""
-    # The task's options do not settle this, because whoever enqueued the call may have replaced the retry policy.
+    # The task's options do not settle this, because the call may have replaced the retry policy.
     try:
         return AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE
     except OrbitError as error:

@@ -39,11 +39,10 @@ from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
-# The time between two checks for follow-up tasks. The lease of a project's job lasts longer than this.
+# The time between checks for follow-up tasks. The lease of a project's job lasts longer than this.
 CHECK_SECONDS = 3.0
 LONGEST_DELAY_SECONDS = 300.0
-# These errors are not caused by the item: they pass by themselves, or affect all items alike. So they are raised to the
-# caller, and postpone nothing.
+# These errors pass by themselves or affect all items alike, so they are raised and postpone nothing.
 _GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
 _KINDS = {ON_FAILURE: EndingKind.FAILURE, ON_SETTLED: EndingKind.SETTLEMENT}
 
@@ -67,7 +66,6 @@ def watch(client: OrbitClient, kind: EndingKind, **filters: list[str] | str | No
 
 
 def confirm(client: OrbitClient, endings: Collection[Ending]) -> None:
-    """Have Orbit stop listing these endings, for all workers."""
     if endings:
         client.call(post("/v1/endings:confirm", {"ending_ids": [one.ending_id for one in endings]}, lambda _: None))
 
@@ -119,7 +117,7 @@ class Watcher:
             raise ConfigError(f"{self._option} {needs}: {error}") from None
 
     def _unconfirmed(self, after: str | None = None) -> list[Ending]:
-        """Return the oldest endings that no worker has confirmed."""
+        """Return the oldest page of endings."""
         names = sorted(self._handlers())
         endings = []
         for first in range(0, len(names), HANDLERS_MAX):

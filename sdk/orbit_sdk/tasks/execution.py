@@ -1,11 +1,6 @@
 """Runs the function of a Django task or an App task as one of the worker's handlers.
 
-`attempt` surrounds each call of the function. It enters the task's middleware, and decides from `retry_on` whether an
-exception may be retried. `load_middleware` imports and validates that middleware. `register`
-adds the handler to a worker, and `reconciler` prepares the task's reconcile function for it.
-
-A task can end its attempt with special exceptions. `Retry` and `Fail` are kinds of `HandlerExit`, which sets the
-outcome. `Unknown` makes the task UNKNOWN. `Suspended` makes it wait, and a snooze is one kind of wait.
+A task can set its outcome by raising `Retry` or `Fail`, which are kinds of `HandlerExit`, or `Unknown`.
 """
 
 import inspect
@@ -68,8 +63,6 @@ def attempt(
             for factory in middleware:
                 entered.enter_context(_Unsuppressed(factory(task_context or ctx)))
             try:
-                # If the function runs past its timeout, its stack is logged. If it cannot connect to the main database,
-                # it keeps trying for a while.
                 with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancel_reason is not None):
                     with keyed_enqueues(ctx, when=bool(options.steps)):
                         yield
@@ -86,7 +79,6 @@ def attempt(
             # A middleware that fails after the function has returned must not repeat the finished work.
             ctx._retry_requested = not has_returned and _requests_retry(error, options.retry_on or ())
             raise
-        # The middleware's error is only logged, and the function's Unknown is raised below.
         ctx.log.error("a middleware raised %s", type(error).__name__, exc_info=error)
     if task_error is not None:  # It is a wait that the middleware has not seen, or an Unknown that it has replaced.
         raise task_error
@@ -107,7 +99,7 @@ def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
 
 @dataclass(frozen=True)
 class _Unsuppressed:
-    """Wraps a context manager so that it cannot suppress an exception."""
+    """Keeps a context manager from suppressing an exception."""
 
     manager: Any
 
@@ -137,15 +129,11 @@ def is_simulated_crash(error: BaseException) -> bool:
 
 
 def is_unknown(error: BaseException) -> bool:
-    """Whether the exception makes the task UNKNOWN."""
     return any(isinstance(leaf, Unknown) for leaf in _leaves(error))
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
-    """Whether `retry_on` allows a retry after `error`. If the task has no `retry_on`, every exception does.
-
-    `Retry` and `Fail` ignore `retry_on`. A group is retried only if each of its exceptions would be.
-    """
+    """Whether `retry_on` allows a retry after `error`. A group is retried only if each of its exceptions would be."""
     if retry_on is None or isinstance(error, retry_on):
         return True
     return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in _leaves(error))
@@ -162,7 +150,6 @@ def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], .
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
-    """Return the exceptions in a group and in its nested groups, or else the exception itself."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     return [leaf for member in error.exceptions for leaf in _leaves(member)]
@@ -198,7 +185,6 @@ def _load(item: object, setting: str) -> Middleware:
 
 
 def _validation_error(factory: Any) -> str | None:
-    """Return why `factory` cannot be a middleware, or None if it can."""
     if not callable(factory):
         return "must be a function or a class that returns a context manager"
     function = inspect.unwrap(factory)
@@ -249,7 +235,6 @@ def register(
     if is_process and not inspect.iscoroutinefunction(function):
         function = _ProcessHandler(function, load)
     if options.atomic:
-        # This raises ConfigError unless Orbit's Django app, which stores completion records, is installed.
         require_records()
         reconcile = partial(find_completion, options.atomic)  # The completion record shows whether it committed.
     for handler_name in (name, *(options.aliases or ())):
@@ -278,8 +263,7 @@ def reconciler(
 ) -> HandlerFunction:
     """Wrap a reconcile function for the worker. `convert` prepares a result as for the task's own function.
 
-    `enter_attempt(ctx, payload)` enters the task's middleware, as for an attempt. The reconcile function needs that,
-    because middleware may change the arguments or select a tenant.
+    `enter_attempt` enters the task's middleware, which may change the arguments or select a tenant.
 
     If the reconcile function raises Fail, it has found that the work failed. A Fail from anywhere else, such as for an
     invalid payload, says nothing about the work. It becomes an OrbitError, which leaves the task UNKNOWN.
@@ -294,7 +278,6 @@ def reconciler(
                 except Fail as failure:
                     own_failure = failure
                     raise
-            # `checked_answer` lets NotDone and None through, and raises for anything else.
             return Done(convert(answer.result)) if isinstance(answer, Done) else checked_answer(answer, function)
         except Fail as failure:
             if failure is own_failure:
@@ -305,7 +288,6 @@ def reconciler(
 
 
 def _awaited(answer: object, ctx: Context) -> object:
-    """Return the answer of a reconcile function. If it is awaitable, wait for it in an event loop first."""
     if not inspect.isawaitable(answer):
         return answer
 
@@ -334,10 +316,7 @@ class _ProcessHandler:
 
 
 def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> PreparedCall:
-    """Build what a child process gets when it unpickles a `_ProcessHandler`.
-
-    The child loads a `PreparedCall` before the attempt begins, and then calls the handler that it has loaded.
-    """
+    """Unpickle a `_ProcessHandler`. The child loads the `PreparedCall` before the attempt begins."""
     return PreparedCall(partial(_load_in_child, load, needs_django))
 
 

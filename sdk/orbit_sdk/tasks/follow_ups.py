@@ -1,8 +1,6 @@
-"""The rules of `on_failure` and `on_settled` that Django tasks and App tasks share.
+"""Builds the arguments of follow-up tasks, and checks their signatures and those of reconcile functions.
 
-The task that one of these options names is the *follower*. It gets the arguments of the task that has failed or was
-settled, and some details of that *cause*. The second half of this module compares signatures, for followers and for
-reconcile functions.
+No signature here includes the task's context.
 """
 
 import inspect
@@ -39,7 +37,7 @@ def follower_kwargs(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> dict[str, Any]:
-    """Return `kwargs` with the details of the cause that the follower takes. Neither signature includes the context."""
+    """Return `kwargs` with the details of the cause that the follower takes."""
     if cause.option == ON_FAILURE:
         details = {"state": cause.state, "error": cause.error, "result_id": cause.id}
         return {name: details[name] for name in _failure_details(original, follower)} | dict(kwargs)
@@ -55,7 +53,7 @@ def follower_kwargs(
 def signature_warning(
     option: str, task: str, passes: inspect.Signature, follower: str, takes: inspect.Signature
 ) -> str | None:
-    """Describe the mismatch if the follower cannot take the task's arguments. No signature includes the context."""
+    """Describe the mismatch if the follower cannot take the task's arguments."""
     can_follow = _can_follow_failure if option == ON_FAILURE else _can_follow_settlement
     if can_follow(passes, takes):
         return None
@@ -98,10 +96,7 @@ def _can_follow_settlement(original: inspect.Signature, follower: inspect.Signat
 
 
 def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> bool:
-    """Whether `other`, such as a reconcile function, can be called with the arguments of the task `original`.
-
-    It must accept a call with only the task's required arguments, and a call with all the task's arguments.
-    """
+    """Whether `other` accepts a call with only the required arguments of `original`, and a call with all of them."""
     parameters = list(original.parameters.values())
     if _has_variadic(parameters):
         return True  # The arguments are unknown.
@@ -126,8 +121,7 @@ def _has_variadic(parameters: Sequence[inspect.Parameter]) -> bool:
 def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[int, list[str]]]:
     """Yield ways to call a function, each as its number of positional arguments and the names of the others.
 
-    For `def f(a, b=0)`, the calls with only the required argument come first: `(0, ["a"])` and `(1, [])`. Then the
-    optional arguments are added one by one: `(0, ["a", "b"])`, `(1, ["b"])` and `(2, [])`.
+    For `def f(a, b=0)`, they are `(0, ["a"])`, `(1, [])`, `(0, ["a", "b"])`, `(1, ["b"])` and `(2, [])`.
     """
     optional = [parameter.name for parameter in parameters if parameter.default is not parameter.empty]
     for count in range(len(optional) + 1):
@@ -139,7 +133,6 @@ def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[i
 
 
 def _binds(bind: Callable[..., object], positional: int, keywords: Sequence[str]) -> bool:
-    """Whether a signature's `bind` accepts this number of positional arguments and these keywords."""
     try:
         bind(*[None] * positional, **dict.fromkeys(keywords))
     except TypeError:

@@ -28,7 +28,7 @@ _POLL_SECONDS = 0.2
 
 @dataclass
 class _Watched:
-    """An attempt with a timeout: where it runs, and when the watchdog first saw that it had timed out."""
+    """An attempt with a timeout."""
 
     variables: contextvars.Context
     thread_id: int
@@ -69,7 +69,7 @@ class _Watchdog:
                     self._check(ctx, watched)
 
     def _check(self, ctx: Context, watched: _Watched) -> None:
-        """Note when an attempt times out. REPORT_AFTER_SECONDS later, report it once, unless it has just ended."""
+        """Report an attempt once, REPORT_AFTER_SECONDS after its timeout was first seen, unless it has just ended."""
         now = time.monotonic()
         if watched.timed_out_at is None:
             if ctx.cancel_reason == "ATTEMPT_TIMEOUT":
@@ -98,14 +98,14 @@ def reporting_a_hang(ctx: Context) -> Iterator[None]:
 
 
 def follow_coroutine(ctx: Context) -> None:
-    """If a coroutine calls this, remember it, so that the report of a hang shows its stack and not the thread's."""
+    """Remember the calling coroutine, if any, so that the report of a hang shows its stack and not the thread's."""
     watched = _watchdog.attempts.get(ctx)
     if watched is not None and is_in_event_loop() and (task := asyncio.current_task()):
         watched.coroutine = (threading.get_ident(), task)
 
 
 def _report(ctx: Context, frames: list[FrameType]) -> None:
-    """Log a TimeoutError whose traceback is built from `frames`, so that error trackers show where the task hangs."""
+    """Log a TimeoutError with `frames` as its traceback, so that error trackers show where the task hangs."""
     stack = None
     for frame in reversed(frames):
         stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)

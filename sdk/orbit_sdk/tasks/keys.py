@@ -1,7 +1,4 @@
-"""Derives a task's keys from the arguments of a call.
-
-Options such as `resource_key` take a string or a *key function*, which is called with the task's arguments.
-"""
+"""Derives a task's keys from the arguments of a call."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -27,7 +24,7 @@ class KeyedCall(NamedTuple):
     ignored: Collection[str]
 
     def digest(self) -> str:
-        """The key of `unique=True`: a digest of the call's arguments. Raises InvalidRequest."""
+        """The key of `unique=True`. Raises InvalidRequest."""
         return key_of_arguments(self.parameters, self.args, self.kwargs, self.ignored)
 
     def key(self, option: str | Callable[..., str] | None, name: str, check: Check = checked_name) -> str | None:
@@ -35,11 +32,11 @@ class KeyedCall(NamedTuple):
         return self.result_of(option, name, check) if callable(option) else option
 
     def result_of(self, function: Callable[..., str], name: str, check: Check = checked_name) -> str:
-        """Call the function of the option `name`, and return its checked result. Raises ConfigError."""
+        """Like `value_of`, but check the result."""
         return check(self.value_of(function, name), f"the result of the {name} function")
 
     def value_of(self, function: Callable[..., object], name: str) -> object:
-        """Call the function of the option `name`, without checking its result. Raises ConfigError."""
+        """Call the function of the option `name` with the call's arguments. Raises ConfigError."""
         try:
             return self._apply(function)
         except TypeError as error:
@@ -51,7 +48,6 @@ class KeyedCall(NamedTuple):
             signature = signature_of(function)
         except ValueError:  # Some built-in functions have no signature.
             return self._as_passed
-        # `spellings` yields equivalent calls: with arguments moved between names and positions, and defaults filled in.
         for args, kwargs in chain([self._as_passed], self.parameters.spellings(*self._as_passed)):
             with suppress(TypeError):
                 signature.bind(*args, **kwargs)
@@ -75,5 +71,4 @@ class KeyedCall(NamedTuple):
 
     @property
     def _as_passed(self) -> Arguments:
-        """The arguments as the caller wrote them, without the ignored keywords."""
         return self.args, {name: value for name, value in self.kwargs.items() if name not in self.ignored}

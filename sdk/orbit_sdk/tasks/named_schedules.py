@@ -1,7 +1,6 @@
 """Builds the plans of schedules with arguments, and lets a task set and delete them at run time.
 
-A *plan* is the server's record of a schedule, and is named `<task name>:<schedule name>`. A task's *aliases* are its
-former names, under which older plans may still exist.
+Such a plan is named `<task name>:<schedule name>`. Older plans may still exist under the task's aliases.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -67,7 +66,7 @@ class Schedulable:
         await self._in_thread(partial(self.delete_schedule, name))
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
-        """Set the schedule `name`, or delete it if `schedule` is None. Each kind of task implements this."""
+        """Set the schedule `name`, or delete it if `schedule` is None."""
         raise NotImplementedError
 
     async def _in_thread(self, function: Callable[[], None]) -> None:
@@ -135,13 +134,13 @@ def schedule_change(
 
 
 def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
-    """Return the names of a schedule's plan: the current one, and those that it had under the task's aliases."""
+    """Return the current name of a schedule's plan, and then its former names."""
     current, *former = dict.fromkeys(f"{task_name}:{name}" for task_name in task_names)
     checked_name(current, "the task's name together with the schedule's name")
     return [current, *(plan_name for plan_name in former if len(plan_name) <= NAME_LENGTH_MAX)]
 
 
-@looks_up_queues  # If the queue's name is unknown, this lists the queues and calls the function again.
+@looks_up_queues
 def _set_plan(
     client: OrbitClient, name: str, times: dict[str, Any], task: SubmitTask, own_options: list[str] | None
 ) -> None:
@@ -150,8 +149,7 @@ def _set_plan(
     try:
         client.call(call)
     except NotFound as error:
-        # If the queue was deleted, look it up again, and retry if it now exists. It may, because a relay's client
-        # creates missing queues when it looks them up.
+        # A relay's client creates a missing queue when it looks it up, so a retry may succeed.
         queue_was_deleted = any("deleted" in detail for detail in error.details)
         if not queue_was_deleted or not look_up_again(client, task.queue):
             raise

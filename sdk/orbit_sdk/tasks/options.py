@@ -1,8 +1,7 @@
 """Validates and merges the options of Django tasks and App tasks, and applies them to a submission.
 
-A task's decorator and each of its calls make a `TaskOptions`, and `_CHECKS` validates every value on its own.
-`check_for` then checks the combination when the task is defined, `over` merges a call's options with the task's, and
-`apply` writes the result into the request. Other modules learn what the options are from the tables at the end.
+`_CHECKS` validates each value on its own, and `check_for` their combination when a task is defined. `over` merges a
+call's options with the task's, and `apply` writes the result into the submission.
 """
 
 import inspect
@@ -88,8 +87,7 @@ class DefinitionOptions(CallOptions, total=False):
 class TaskOptions:
     """The options of a task or of one call. None means that an option is not set.
 
-    Values are given as a user writes them, such as `timeout=30`, and stored in the form below. Raises ConfigError.
-    `DefinitionOptions` has the accepted forms.
+    Values are given in the forms of `DefinitionOptions`, and stored in the forms below. Raises ConfigError.
     """
 
     retry: RetryPolicy | None = None
@@ -124,16 +122,13 @@ class TaskOptions:
 
     @classmethod
     def of(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Build options from a user's keywords. Raises UnknownOption for a keyword that is not an option.
-
-        `other_names` are keywords that the calling function handles itself. The error lists them as valid too.
-        """
+        """Build options from a user's keywords. Raises UnknownOption, which also lists `other_names` as valid."""
         refuse_unknown(given, [*other_names, *NAMES])
         return cls(**given)
 
     @classmethod
     def of_call(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
-        """Like `of`, for one call, which can set only the options in CALL_NAMES."""
+        """Like `of`, for one call."""
         for name in given:
             if name in NAMES and name not in CALL_NAMES:
                 raise ConfigError(
@@ -143,7 +138,6 @@ class TaskOptions:
         return cls(**given)
 
     def given(self) -> dict[str, Any]:
-        """The options that are set."""
         return {name: value for name, value in vars(self).items() if value is not None}
 
     def over(self, lower: TaskOptions) -> TaskOptions:
@@ -151,7 +145,6 @@ class TaskOptions:
         return lower._with(self.given())
 
     def without(self, names: Collection[str]) -> TaskOptions:
-        """Return these options with the named ones unset."""
         return self._with(dict.fromkeys(names))
 
     def with_tags(self, added: TagSources | None) -> TaskOptions:
@@ -189,14 +182,13 @@ class TaskOptions:
         if self.process and inspect.iscoroutinefunction(function):
             raise ConfigError("process cannot be used with an async function")
         self._check_outcome_options(function, takes_context=takes_context)
-        # The decorators' source files are read and cached now, because a deploy may replace them before the first call.
         read_decorators(function, takes_context=takes_context)
         if isinstance(self.schedule, str | timedelta):
             _check_needs_no_arguments(function, takes_context=takes_context)
 
     @property
     def named_schedules(self) -> tuple[Schedule, ...]:
-        """The `Schedule` objects in `schedule`. A bare cron expression or interval has no name, and is not included."""
+        """The `Schedule` objects in `schedule`. A bare cron expression or interval has no name."""
         return self.schedule if isinstance(self.schedule, tuple) else ()
 
     def check_for_schedule(self, schedule: Schedule) -> None:
@@ -212,14 +204,13 @@ class TaskOptions:
         raise ConfigError(f"a schedule cannot have {problem}. Schedule another task that enqueues this one")
 
     def _check_debounce(self) -> None:
-        """Raise ConfigError if `debounce` is combined with an option that contradicts it."""
         if self.sequence_key is not None and self.debounce is not None:
             raise ConfigError("sequence_key cannot be combined with debounce: one runs every call, the other the last")
         if self.unique and self.debounce is not None:
             raise ConfigError("unique cannot be combined with debounce: one keeps the first call, the other the last")
 
     def _check_outcome_options(self, function: Callable[..., Any], *, takes_context: bool) -> None:
-        """Check `atomic`, `reconcile` and `reconcile_after`, which decide the outcome of an interrupted attempt."""
+        """Check the options that decide the outcome of an interrupted attempt."""
         if self.atomic and self.steps:
             raise ConfigError("atomic cannot be combined with steps: pass atomic=True to each step that needs it")
         if self.atomic and inspect.iscoroutinefunction(function):
@@ -233,10 +224,7 @@ class TaskOptions:
             self.load_reconcile(function, takes_context=takes_context)
 
     def _refuse_unreachable_reconcile(self) -> None:
-        """Raise ConfigError for a reconcile function that would never be called.
-
-        A task that is safe to repeat does not become UNKNOWN when its worker is lost.
-        """
+        """Refuse a reconcile function that would never be called, because a safe task is retried after a crash."""
         if self.reconcile is None:
             return
         policy = self.retry_policy
@@ -295,7 +283,6 @@ class TaskOptions:
         if self.sequence_key is None:
             # A task can declare `sequence_on_failure`, and let each call choose its sequence, or none.
             values.pop("sequence_on_failure", None)
-        # A member whose option is None is left as it is in `submission`.
         members = {MEMBER_BY_OPTION[name]: _as_member(value) for name, value in values.items() if value is not None}
         return replace(submission, **members) if members else submission
 
@@ -310,13 +297,11 @@ class TaskOptions:
         return tags_of(self.tags, self._call(args, kwargs, parameters)) if self.tags else ()
 
     def _debounce_for(self, call: KeyedCall) -> Debounce | None:
-        """Return the option `debounce`, with its key function, if any, replaced by the call's key."""
         if self.debounce is None or not callable(self.debounce.key):
             return self.debounce
         return replace(self.debounce, key=self._hashed_if_sensitive(call.result_of(self.debounce.key, "debounce.key")))
 
     def _unique_key_for(self, call: KeyedCall) -> str | None:
-        """Return the call's unique key. The option is a function, True for all the arguments, or the key itself."""
         if callable(self.unique):
             return self._hashed_if_sensitive(call.result_of(self.unique, "unique"))
         if self.unique is True:
@@ -324,7 +309,7 @@ class TaskOptions:
         return self.unique or None
 
     def _hashed_if_sensitive(self, key: str) -> str:
-        """Return a key that a function has derived from the arguments. For a sensitive task, return a hash of it.
+        """Hash a key that was derived from a sensitive task's arguments.
 
         Only debounce keys and unique keys are hashed, because only the calls of one task share them. Resource, fairness
         and sequence keys stay readable, because other tasks and operators must be able to name them.
@@ -336,16 +321,12 @@ class TaskOptions:
 
     @property
     def depends_on_arguments(self) -> bool:
-        """Whether `apply` derives a key or a tag from the task's arguments.
-
-        If not, all calls have the same options, and a bulk enqueue need not apply them to each call.
-        """
+        """Whether `apply` derives a key or a tag from the arguments. If not, calls can share its result."""
         return self.unique is True or bool(self.key_functions)
 
     def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
         """Name the options whose key function needs arguments, for Django's system check of scheduled tasks."""
         call = self._call(args=(), kwargs={}, parameters=parameters)
-        # `arguments_for` returns None if the function cannot be called with the arguments of `call`.
         return [name for name, function in self.key_functions if call.arguments_for(function) is None]
 
     @property
@@ -357,7 +338,6 @@ class TaskOptions:
         return [*((name, key) for name, key in keys.items() if callable(key)), *tags]
 
     def _start_delay(self, submission: SubmitTask) -> timedelta:
-        """Return how long the task waits for its start time."""
         if self.debounce is not None:
             return self.debounce.wait
         if submission.available_at is not None:
@@ -379,8 +359,7 @@ class TaskOptions:
 def cleared_by(given: Mapping[str, object]) -> tuple[str, ...]:
     """Return the options that a call's keywords turn off, for `TaskOptions.without`.
 
-    None normally means "not set", so `over` keeps the task's value. The exception is an explicit `debounce=None`, with
-    which one call of a debounced task skips the debounce.
+    None normally keeps the task's value, but an explicit `debounce=None` lets one call skip the debounce.
     """
     return ("debounce",) if "debounce" in given and given["debounce"] is None else ()
 
@@ -398,7 +377,6 @@ class UnknownOption(ConfigError, TypeError):
 
 
 def _check_needs_no_arguments(function: Callable[..., Any], *, takes_context: bool) -> None:
-    """Raise ConfigError unless a schedule without arguments can call the function."""
     try:
         parameters = parameters_of(function, takes_context=takes_context)
         if parameters.differ_from_signature:  # A decorator supplies or adds arguments.
@@ -414,7 +392,6 @@ def _check_needs_no_arguments(function: Callable[..., Any], *, takes_context: bo
 
 
 def _as_member(value: Any) -> Any:
-    """Return an option's value in the form of a submission, which has durations in milliseconds."""
     return round(value.total_seconds() * 1000) if isinstance(value, timedelta) else value
 
 
@@ -472,7 +449,7 @@ def _function_or_path(value: object, name: str) -> object:
 
 
 def _plain_function(value: object, name: str) -> Callable[..., object]:
-    # This tests the value's class. A plain function is then accepted even if it has an attribute such as `enqueue`.
+    # Testing the class accepts a plain function that has an attribute such as `enqueue`.
     if _is_task(type(value)):
         raise ConfigError(f"{name} must be a plain function, not a task: remove the task decorator from that function")
     if not callable(value) or inspect.isclass(value):

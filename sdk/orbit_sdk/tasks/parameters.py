@@ -6,9 +6,8 @@ signature is not enough:
     @with_session                # Its wrapper calls `function(session, *args, **kwargs)`.
     def send(session, user_id): ...
 
-Here the 1 of `send(1)` is `user_id`, although the first parameter is `session`. `parameters_of` therefore goes through
-the decorators from the outside in. For each one, `wrappers.py` reads from the source how its wrapper calls the next
-function. `_passed_on` removes the parameters that the wrapper supplies, and `_combined` adds the wrapper's own.
+Here the 1 of `send(1)` is `user_id`. `parameters_of` therefore goes through the decorators from the outside in, and
+`wrappers.py` reads how each one calls the next function.
 """
 
 import inspect
@@ -26,7 +25,6 @@ from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.wrappers import Forwarding, forwarding_of
 
 _DECORATORS_MAX = 32  # Closures can call each other in a circle.
-# The kinds of value that `_could_be_meant_for` tells apart.
 _KINDS: Mapping[type, str] = {bool: "flag", int: "number", float: "number", str: "text"}
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -43,8 +41,8 @@ class _RequiredFit(NamedTuple):
 class Parameters:
     """The parameters that a caller passes. The context and what decorators supply are not among them."""
 
-    positional: tuple[str, ...] = ()  # the names of those that can be passed by position, in order
-    keywords: frozenset[str] = frozenset()  # the names of those that can be passed by keyword
+    positional: tuple[str, ...] = ()
+    keywords: frozenset[str] = frozenset()
     defaults: Mapping[str, object] = field(default_factory=dict)
     var_positional: str = "*"  # the name of `*args`; the default cannot clash with a parameter's name
     var_keyword: str = "**"  # likewise for `**kwargs`
@@ -94,8 +92,8 @@ class Parameters:
     def behind_middleware(self) -> Parameters:
         """Return these parameters for a task that has middleware.
 
-        Middleware may insert arguments, which moves the caller's arguments to later parameters. That matters for an
-        optional parameter if a later parameter has a different default, so its position becomes a presumed one.
+        Middleware may insert arguments, which moves the caller's to later parameters. So the position of an optional
+        parameter is only presumed if a later one has a different default.
         """
         optional = [name for name in self.positional if name in self.defaults]
         presumed = set()
@@ -118,8 +116,8 @@ class Parameters:
     ) -> Iterator[tuple[Sequence[object], Mapping[str, object]]]:
         """Yield the equivalent ways to write a call, as `(args, kwargs)`, so that one can fit a key function.
 
-        For `def send(user, urgent=False)`, the call `send(1)` gives `(user=1)` and `(1)`. Then the omitted defaults are
-        filled in one by one, which gives `(user=1, urgent=False)`, `(1, urgent=False)` and `(1, False)`.
+        For `def send(user, urgent=False)`, the call `send(1)` gives `(user=1)`, `(1)`, `(user=1, urgent=False)`, `(1,
+        urgent=False)` and `(1, False)`.
         """
         given = dict(zip(self.positional, args, strict=False))
         has_unnamed_argument = len(given) < len(args)
@@ -148,10 +146,7 @@ def parameters_of(function: Callable[..., Any], *, takes_context: bool) -> Param
 
 
 def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> None:
-    """Read the function's decorators now, and cache the result for `parameters_of`.
-
-    Call this when a task is defined. By its first call, a deploy may have replaced the decorators' files.
-    """
+    """Fill the cache of `parameters_of` when a task is defined, before a deploy can replace its decorators' files."""
     if inspect.isfunction(function):
         with suppress(TypeError, ValueError):  # It has no signature. A call that needs one reports that.
             _read_cached(function, takes_context)
@@ -166,12 +161,11 @@ def _could_be_meant_for(value: object, default: object) -> bool:
 
 
 def _read(function: Callable[..., Any], takes_context: bool) -> Parameters:
-    """Read the parameters through all decorators, and leave out the first if it is the task's context."""
     parameters = _through_decorators(function, _DECORATORS_MAX)
     return _after_supplying(leading=int(takes_context), keywords=frozenset(), inner=parameters)
 
 
-_read_cached = lru_cache(HELLO_HANDLERS_MAX)(_read)  # The cache has room for as many handlers as a worker can have.
+_read_cached = lru_cache(HELLO_HANDLERS_MAX)(_read)
 
 
 def _through_decorators(function: Callable[..., Any], levels_left: int) -> Parameters:
@@ -188,7 +182,6 @@ def _through_decorators(function: Callable[..., Any], levels_left: int) -> Param
     signature = signature_of(function, follow_wrapped=False)
     own = _declared(signature)
     is_variadic = any(parameter.kind in _VARIADIC for parameter in signature.parameters.values())
-    # This reads from the wrapper's source which function it calls, and how. It is None if `function` wraps none.
     forwarding = forwarding_of(function) if is_variadic and levels_left else None
     if forwarding is None:
         return replace(own, differ_from_signature=has_wraps)
@@ -204,7 +197,6 @@ def _through_decorators(function: Callable[..., Any], levels_left: int) -> Param
 
 
 def _declared(signature: Signature) -> Parameters:
-    """Return the parameters exactly as the signature declares them."""
     named = [parameter for parameter in signature.parameters.values() if parameter.kind not in _VARIADIC]
     by_kind = {parameter.kind: parameter.name for parameter in signature.parameters.values()}
     return Parameters(
@@ -233,7 +225,6 @@ def _after_supplying(leading: int, keywords: frozenset[str], inner: Parameters) 
 
 def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
     """Return the parameters of the wrapped function, `inner`, that a wrapper's `*args` and `**kwargs` reach."""
-    # `leading` is the number of positional arguments that a call of the wrapped function puts before `*args`.
     leading_counts = {call.leading for call in forwarding.calls}
     if forwarding.rearranges_args or len(leading_counts) > 1:  # No position can be matched to a parameter.
         reached = replace(inner, positional=())

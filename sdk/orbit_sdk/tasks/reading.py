@@ -67,15 +67,14 @@ class TaskReader:
         for task_id in task_ids:
             with suppress(NotFound):  # Retention has just deleted it.
                 task = self.task(task_id)
-                # Its state may have changed since it was listed. Empty `states` match any.
+                # Its state may have changed since it was listed.
                 if not search.states or task.state in search.states:
                     yield FoundTask(task, self.attempts(task_id) if task.attempts else [])
 
     def _matching_ids(self, search: TagSearch, handler: str | None) -> Iterator[str]:
-        """Yield the IDs of the matching tasks of one handler, newest first. If `handler` is None, any handler matches.
+        """Yield the IDs of the matching tasks of one handler, or of any, newest first.
 
-        `search.before` is a time, or the task after which a page continues. The API filters only by time, so for a task
-        this asks for slightly more, and then compares the IDs.
+        The API filters only by time. So if `search.before` is a task, this asks for slightly more and compares the IDs.
         """
         before = search.before
         until = before.created_at + _ID_LEAD if isinstance(before, Task) else before

@@ -1,7 +1,7 @@
 """Recognizes a call that is repeated with its idempotency key, although its submission has changed.
 
-Orbit reports a conflict unless both submissions are equal. But if nothing that the caller chose differs, the caller
-should get the earlier task instead. There are two such differences:
+Orbit reports a conflict unless both submissions are equal. The caller should get the earlier task instead if nothing
+that it chose differs:
 
 - One call has several *forms*. For example, an earlier release may have encoded it differently.
 - A deploy may have changed the task's *definition*: its name, or an option such as its queue.
@@ -25,8 +25,7 @@ _MEMBERS = {**MEMBER_BY_OPTION, "queue": "queue_id", "sequence_on_failure": "seq
 class Definition(NamedTuple):
     """What is needed to tell a change of a task's definition from a different call.
 
-    `aliases` are the task's former names. `overridden` names the options that the call has set itself. All other
-    options come from the definition. `other_forms` takes a key and a submission, and returns the call's other forms.
+    `overridden` names the options that the call has set itself. `other_forms` takes a key and a submission.
     """
 
     aliases: Sequence[str] = ()
@@ -38,7 +37,6 @@ class Definition(NamedTuple):
 
         It explains a new timeout, for example, unless the call has set `timeout` itself.
         """
-        # OPTIONS are the members of a submission that a task's definition can set.
         set_by_call = {_MEMBERS.get(name, name) for name in self.overridden}
         set_by_definition = set(OPTIONS) - set_by_call
         return all(_MEMBERS.get(name, name) in set_by_definition for name in different)
@@ -73,6 +71,6 @@ def _redefined_task(conflict: IdempotencyConflict, definition: Definition) -> Ac
     if different is None or not definition.explains(different):
         return None
     members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
-    # This rebuilds the earlier task's receipt. Every task has revision 1 when it is accepted.
+    # Every task has revision 1 when it is accepted.
     receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")
     return Accepted(receipt, None, conflict.request_id or "")

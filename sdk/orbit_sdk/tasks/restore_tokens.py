@@ -1,7 +1,7 @@
-"""Passes a task's restore token on to the tasks that follow its ending, such as its `on_settled` task.
+"""Passes a task's restore token on to its follow-up tasks.
 
-After Orbit's database is restored from a backup, a task may already have run in the time that the backup lacks. Its
-restore token says so. The same doubt then applies to the tasks that its ending causes.
+The token says that a task may already have run in the time that a restored backup lacks. The same doubt applies to the
+tasks that its ending causes.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -11,7 +11,6 @@ from orbit_sdk.models.tasks import Task
 
 
 def restore_token_of(task: Task) -> str | None:
-    """Return the task's restore token, if its follow-up tasks may have run in the time that a backup lacks."""
     token: str | None = task.raw.get("restore_token")
     return token
 

@@ -40,6 +40,5 @@ def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
     retry = task.retry
     delay_ms: int = min(retry["initial_backoff_ms"] * retry["multiplier"] ** (failures - 1), retry["max_backoff_ms"])
-    # Orbit varies the delay by up to JITTER_RATIO either way. `jitter_of` derives the same number from 0 to 1 from the
-    # attempt's ID as the server does.
+    # `jitter_of` derives the same number from 0 to 1 as the server does.
     return delay_ms * (1 + JITTER_RATIO * (2 * jitter_of(ctx.attempt_id) - 1))

@@ -39,7 +39,6 @@ class Schedule:
 
 
 def checked_schedule(value: object, name: str) -> str | timedelta | tuple[Schedule, ...]:
-    """Return the option `name` as a cron expression, an interval or a tuple of `Schedule`. Raises ConfigError."""
     if isinstance(value, Schedule):
         return (value,)
     if not isinstance(value, list | tuple):

@@ -24,7 +24,7 @@ SCHEDULE_MEMBERS = {
 
 
 class DeclaredTask(NamedTuple):
-    """A task as the current code has it. Orbit updates the plans that `set_schedule` has made to match it."""
+    """A task as the current code has it."""
 
     handler: str
     version: str

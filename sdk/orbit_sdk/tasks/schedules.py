@@ -1,8 +1,7 @@
 """Keeps Orbit's plans equal to the schedules that a program declares in code.
 
-A *plan* is the API's name for a schedule. Each worker runs a `ScheduleSync` in the background, which sends the
-program's whole set of schedules periodically. During a deploy, workers send different sets, and Orbit keeps the newest
-one *in effect*.
+Each worker's `ScheduleSync` periodically sends the program's whole set of schedules. During a deploy, workers send
+different sets, and Orbit keeps the newest one *in effect*.
 """
 
 import logging
@@ -34,7 +33,7 @@ from orbit_sdk.tasks.schedule_refresh import DeclaredTask, options_digest, refre
 _log = logging.getLogger("orbit_sdk.schedules")
 
 SYNC_SECONDS = 15.0  # Orbit counts a worker as gone after 60 seconds.
-# The shorter pause, which follows a failure or a sync that found another worker's newer set in effect.
+# The pause after a failure, or while another worker's newer set is in effect.
 RETRY_SECONDS = 3.0
 REQUEST_SECONDS = 10.0
 LAST_REQUEST_SECONDS = 2.0  # the timeout of the request with which a stopping worker withdraws its set
@@ -66,8 +65,7 @@ class TaskPlan:
     def definition(self, client: OrbitClient) -> dict[str, Any]:
         """The definition of its plan.
 
-        It lets runs overlap. The alternative, `overlap="SKIP"`, skips a run while the previous one is unfinished. One
-        task with an unknown outcome would then stop the schedule indefinitely.
+        Runs may overlap. With `overlap="SKIP"`, one task with an unknown outcome would stop the schedule indefinitely.
         """
         return client.plan_definition(self.run, **self.times)
 
@@ -100,7 +98,7 @@ class ScheduleSync:
         self._find = find
         self._tasks = tasks
         self._outdated: Sequence[OutdatedPlan] = ()  # the plans whose options the next sync sends
-        # The result of `find`. It is None until a call of `find` has succeeded.
+        # None until a call of `find` has succeeded.
         self._schedules: Sequence[TaskPlan] | None = None
         self._problem: str | None = None  # the last one that was logged
 
@@ -133,17 +131,14 @@ class ScheduleSync:
                 self._withdraw(client, worker_id)
 
     def _may_sync(self) -> bool:
-        """Whether the credential has the permission to sync, or its permissions are unknown."""
         actions = self._credentials.actions  # empty if there is no credentials file
         return not actions or _PERMISSION in actions
 
     def _sync(self, client: OrbitClient, worker_id: str) -> PlanSync:
-        """Send the whole set of schedules once, and return what Orbit did with it."""
         if self._schedules is None:
             # `find` must succeed only once. If this worker's set changed, Orbit would think that it runs newer code.
             self._schedules = self._find()
         plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
-        # A former name is left out if another schedule has that name now.
         aliases = {
             schedule.name: [name for name in schedule.aliases if name not in plans] for schedule in self._schedules
         }
@@ -180,7 +175,7 @@ class ScheduleSync:
         if not any("deleted" in detail for detail in error.details):
             return False
         names = {schedule.task.queue for schedule in self._schedules or ()}
-        # A lookup returns whether the queue exists again. Unlike `any`, the list does not stop at the first that does.
+        # Unlike `any`, the list does not stop at the first queue that exists.
         existing = [name for name in names if look_up_again(client, name)]
         return bool(existing)
 

@@ -1,8 +1,7 @@
 """Applies Orbit's rules for a submission at the call, for callers who would not receive Orbit's refusal.
 
 For example, a call that is written to an outbox has returned before Orbit sees it. `find_policy` returns the
-namespace's scheduling policy, or None if that is unknown. The policy AGED lets waiting tasks gain urgency and has no
-negative priorities. STRICT always prefers the higher priority.
+namespace's scheduling policy, or None if that is unknown.
 """
 
 from collections.abc import Callable, Mapping
@@ -80,7 +79,6 @@ def _scalar_members(declaration: type[Message]) -> list[tuple[str, type, str]]:
 
 
 def _check_times(task: SubmitTask) -> None:
-    """Check the task's start time, and that the task does not expire before it."""
     wait = (task.delay_ms or 0) * _MILLISECOND if task.debounce is None else task.debounce.wait
     if task.available_at is not None:
         if task.delay_ms is not None:

@@ -7,7 +7,6 @@ from typing import NamedTuple
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.states import TaskState
 
-# The states that a search uses to find the tasks to cancel by tag.
 CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState.UNKNOWN)
 
 
@@ -23,9 +22,7 @@ class TagSearch(NamedTuple):
 
 
 class FoundTask(NamedTuple):
-    """A task that a search has found, with its attempts."""
-
     task: Task
     attempts: list[Attempt]
-    # The task's reference is None if the task was read through the HTTP API, which does not show references.
+    # The HTTP API does not show references, so this is None for a task that was read through it.
     reference: str | None = None

@@ -1,7 +1,6 @@
 """Validates the option `tags`, and derives the tags of a call from it.
 
-A *source* is one item of that option: a tag, or a function that computes tags from the call's arguments. `checked_tags`
-validates one tag or several, and returns them as a tuple.
+A *source* is one item of that option: a tag, or a function that computes tags from the call's arguments.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -23,9 +22,9 @@ class _Inherited(str):
 
 
 def inherited(tags: Iterable[str]) -> list[str]:
-    """Mark the tags that a follow-up task takes over from the task that caused it, for `using(tags=...)`.
+    """Mark the tags that a follow-up task takes over from its cause, for `using(tags=...)`.
 
-    If they exceed TAGS_MAX together with its own tags, the surplus is dropped, instead of refusing the follow-up task.
+    Those that exceed TAGS_MAX are dropped, instead of refusing the follow-up task.
     """
     return [_Inherited(tag) for tag in tags]
 
@@ -36,9 +35,8 @@ def checked_sources(value: object, name: str) -> TagSources:
     if not may_have_functions:
         return checked_tags(value, name)
     listed = value if isinstance(value, list | tuple) else [value]
-    # The call's own fixed tags are validated together. Inherited tags do not count towards the limit.
+    # Inherited tags do not count towards the limit.
     checked_tags([source for source in listed if not callable(source) and not isinstance(source, _Inherited)], name)
-    # Each string is validated as a name, and each function is kept for `tags_of` to call.
     return tuple(string_or_function(checked_name, source, name) for source in listed)
 
 
@@ -47,7 +45,7 @@ def tags_of(sources: TagSources, call: KeyedCall) -> tuple[str, ...]:
     given: list[str] = []
     for source in sources:
         if callable(source):
-            computed = call.value_of(source, "tags")  # This calls the function with the call's arguments.
+            computed = call.value_of(source, "tags")
             given += checked_tags(computed, "the tags function's result")
         elif not isinstance(source, _Inherited):
             given.append(source)

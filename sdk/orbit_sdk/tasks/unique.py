@@ -16,10 +16,7 @@ from orbit_sdk.tasks.parameters import Parameters
 def key_of_arguments(
     parameters: Parameters, args: Sequence[object], kwargs: Mapping[str, object], ignored: Collection[str]
 ) -> str:
-    """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest.
-
-    `parameters` describes the task's function. The parameters named in `ignored` do not affect the key.
-    """
+    """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest."""
     original_by_name = parameters.by_name(args, kwargs)
     json_args = [_as_json(value) for value in args]
     json_kwargs = {name: _as_json(value) for name, value in kwargs.items()}
@@ -38,7 +35,6 @@ def key_of_arguments(
 
 
 def _require_json(payload: dict[str, object]) -> None:
-    """Raise InvalidRequest, with the path of the offending value, unless the payload can be encoded as JSON."""
     try:
         encode(payload)
     except InvalidJson as error:
@@ -48,7 +44,7 @@ def _require_json(payload: dict[str, object]) -> None:
 def _as_json(value: object) -> object:
     """Return the JSON form of a value such as a datetime, or the very same object if it needs no conversion."""
     form = stored(value, "payload")
-    # `stored` wraps a converted value in a mark for the worker. The mark is no part of the key.
+    # The mark of a wrapped value is no part of the key.
     return value if form is value else unwrapped(form)
 
 

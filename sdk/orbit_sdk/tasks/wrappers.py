@@ -1,7 +1,7 @@
 """Reads from a decorator's source how its wrapper passes on `*args` and `**kwargs`.
 
 A signature cannot show this: with `functools.wraps`, a wrapper that calls `function(session, *args)` has the same one
-as a wrapper that calls `function(*args)`. `parameters.py` uses the result to match a call's arguments to parameters.
+as a wrapper that calls `function(*args)`.
 
 A call is *plain* if it has the form `function(a, b, *args, c=c, **kwargs)`.
 """
@@ -41,8 +41,7 @@ class Forwarding:
     # The strings and keyword names in the wrapper's source. It may read or change the keywords with these names.
     mentions: frozenset[str] = frozenset()
     only_forwards: bool = False  # It uses `args` and `kwargs` for nothing but these calls.
-    # The source is missing or may differ from the running code, so this description must not be used to refuse a task's
-    # call.
+    # The source is missing or may differ from the running code, so it must not be used to refuse a call.
     is_doubtful: bool = False
 
 
@@ -73,7 +72,6 @@ def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
 
 
 def _closure_of(function: object) -> dict[str, object]:
-    """Return the variables that a function takes from the enclosing one, by name."""
     closure: dict[str, object] = {}
     if isinstance(function, FunctionType):
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
@@ -113,12 +111,11 @@ def _may_have_changed(file: Path) -> bool:
 
 
 class _Source:
-    """The syntax tree of a wrapper's body, which is searched for calls and for uses of `args` and `kwargs`."""
+    """The syntax tree of a wrapper's body."""
 
     def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef, *, is_doubtful: bool) -> None:
         self._is_doubtful = is_doubtful
         self._nodes = [node for statement in definition.body for node in ast.walk(statement)]
-        # The names of the wrapper's `*args` and `**kwargs`, or None where it has no such parameter.
         self._args = definition.args.vararg.arg if definition.args.vararg else None
         self._kwargs = definition.args.kwarg.arg if definition.args.kwarg else None
 
@@ -133,8 +130,7 @@ class _Source:
         plain = [arguments for arguments in map(self.own_arguments, calls) if arguments is not None]
         are_plain = bool(calls) and len(plain) == len(calls)
         variables = [name for name in (self._args, self._kwargs) if name]
-        # A plain call uses `args` and `kwargs` once each. Any further use means that the wrapper does more than forward
-        # them.
+        # A plain call uses `args` and `kwargs` once each.
         uses = sum(_name(node) in variables for node in self._nodes)
         strings = {node.value for node in self._nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
         keywords = {node.arg for node in self._nodes if isinstance(node, ast.keyword) and node.arg}
@@ -168,7 +164,6 @@ class _Source:
         return isinstance(node, ast.Name) and node.id == self._args and isinstance(node.ctx, ast.Store)
 
     def _changes_any_keyword(self, node: ast.AST) -> bool:
-        """Whether the node can set a keyword whose name is not in the source."""
         match node:
             case ast.Name(id=self._kwargs, ctx=ast.Store()):  # kwargs = ...
                 return True
@@ -182,5 +177,4 @@ class _Source:
 
 
 def _name(node: ast.AST) -> str:
-    """Return the name of a variable, or "" if the node is any other expression."""
     return node.id if isinstance(node, ast.Name) else ""

@@ -25,7 +25,6 @@ from orbit_sdk.worker.running.system.forks import guarded_forks
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.steps import Steps
 
-# The members of a task, as the API shows it, that an offer includes.
 _OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 
 
@@ -38,9 +37,7 @@ class _Deadline(dict[str, Any]):
 
 
 class LocalAttempt:
-    """An attempt that runs without a worker and records what its handler reports.
-
-    `SimulatedOrbit` calls `run`, and then copies the public attributes to the task's row.
+    """An attempt that records what its handler reports. `SimulatedOrbit` copies the public attributes to the task.
 
     `steps` holds results from earlier attempts. `crash_at` simulates a crash: (step, "after") just after the step is
     recorded, or (step, "report") just before.
@@ -65,8 +62,8 @@ class LocalAttempt:
         self.has_crashed = False
         self.progress: list[Progress] = []
         self.steps = dict(steps)
-        self.open_step: str | None = None  # a step that has begun, and whose end is not recorded
-        self.step_reconcile: str | None = None  # what that step has declared for its reconcile function, as JSON
+        self.open_step: str | None = None
+        self.step_reconcile: str | None = None  # the open step's declaration of its reconcile function, as JSON
         task = OfferedTask(decode(encode(offer), numbers=numbers))
         self.context = Context(
             # The last digits of an attempt's ID decide the jitter of its retry. These digits give no jitter.
@@ -76,14 +73,13 @@ class LocalAttempt:
             publisher=publisher,
             on_progress=self.progress.append,
         )
-        # `steps` includes received signals, whose numbers the store keeps as text. Encoding and decoding gives the
-        # handler the types that it would get from a server. `marked` makes Decimals come back as Decimals.
+        # The store keeps the numbers of signals as text. Encoding and decoding gives the handler the types that it
+        # would get from a server.
         done = [
             {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
             | ({"wait": result.wait} if isinstance(result, _Deadline) else {})
             for name, result in steps.items()
         ]
-        # The context's steps replay what is `done`, and report each new event to `_record`.
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
@@ -96,8 +92,7 @@ class LocalAttempt:
         with imitated_autocommit(), borrowed_connections(), guarded_forks(in_main_thread=True):
             if self._handler.run_in is not RunIn.COROUTINE:
                 return execute(self._handler, self.context, with_traceback=True)
-            # `lasting_loop` is an event loop that outlives the attempt. `run_with_django` makes the async ORM use this
-            # thread's connection, which has the test's transaction.
+            # `run_with_django` makes the async ORM use this thread's connection, which has the test's transaction.
             run = lasting_loop.run_with_django if is_in_a_django_project() else lasting_loop.run
             return copy_context().run(run, self._run_coroutine, self.context.task)
 
@@ -108,7 +103,7 @@ class LocalAttempt:
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None, wait: str | None = None) -> Future[None]:
-        """Record a step's event as a server would, and return a future that has already completed.
+        """Record a step's event as a server would.
 
         For DONE, `result` is the step's result. For BEGUN, it is the declaration of the step's reconcile function.
         """
@@ -147,9 +142,9 @@ def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
     while first.replayed_from is not None:
         first = store.tasks[first.replayed_from]
     offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-    # An *origin* is the same for a task and all its replays, so that they find the same completion records. Its form is
-    # `<digest>:<seconds>`. A server derives the digest from the idempotency key, because a restore from a backup can
-    # give a task a new ID. There are no restores here, so the first task's ID serves as the digest.
+    # A task and its replays share an origin, `<digest>:<seconds>`, so that they find the same completion records. A
+    # server derives the digest from the idempotency key, because a restore can give a task a new ID. There are no
+    # restores here, so the first task's ID serves.
     origin = f"{first.task_id}:0"
     offer["first_task_id"] = task.first_task_id
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

@@ -14,7 +14,7 @@ from typing import Any
 from orbit_sdk.internals import django as internals
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 
-_PREFIX = "orbit_autocommit_"  # begins the names of the savepoints that this module creates
+_PREFIX = "orbit_autocommit_"
 _SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
 
 
@@ -32,7 +32,6 @@ def imitated_autocommit() -> Iterator[None]:
 
 @contextmanager
 def _imitated_on(connection: Any) -> Iterator[None]:
-    """Imitate autocommit on one connection. Afterwards, remove the added savepoints from its log of queries."""
     outer, savepoints = internals.savepoints_of(connection), _Savepoints(connection)
     internals.replace_savepoints(connection, savepoints)
     internals.add_execute_wrapper(connection, savepoints.execute)

@@ -1,10 +1,4 @@
-"""Bulk cancels for the in-memory Orbit, which handles all matching tasks in one request.
-
-A bulk cancel also leaves a *standing cancel* in the store. That is a filter which cancels the matching calls that were
-enqueued before the cancel, but were still in an outbox and arrive later.
-
-A *flow* is the parent task of a chain, group or chord. Canceling it always cancels its descendants too.
-"""
+"""Answers bulk cancels, each in one request, and the cancels that a relay delivers."""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -23,11 +17,11 @@ _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState
 
 
 def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
-    """Answer a bulk cancel. `document` is its request, and `matching` has the tasks that match it, oldest first."""
+    """Answer a bulk cancel. `matching` has the tasks that match it, oldest first."""
     if not set(document.get("states", ())) <= set(_CANCELABLE):
         raise Refused("INVALID_ARGUMENT", f"must contain only {', '.join(_CANCELABLE)}", field="states")
     if "queue_id" in document:
-        store.queue(document["queue_id"])  # This raises Refused if there is no such queue.
+        store.queue(document["queue_id"])  # This raises for an unknown queue.
     created_to = store.now() + timedelta(microseconds=1)  # The bound is exclusive, and must include this moment.
     if "created_to" in document:
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
@@ -76,23 +70,21 @@ def _shared_tasks(
 def _without_follow_ups(store: Store, tasks: Sequence[TaskRow], filters: Mapping[str, Any]) -> list[TaskRow]:
     """Leave out the follow-up tasks that an earlier cancel with these filters has caused, and their children.
 
-    Canceling a task enqueues its `on_failure` task, which may match the same filters. Repeating the cancel must not
-    stop that task.
+    A canceled task's `on_failure` task may match the same filters, and repeating the cancel must not stop it.
     """
     follow_up_ids = {
         receipt["task_id"]
         for (_operation, key), (_digest, receipt) in store.records.items()
         if _is_caused_by_cancel(store, key, filters)
     }
-    # A child is judged by its parent's ID, and any other task by its own.
     return [task for task in tasks if (task.parent_task_id or task.task_id) not in follow_up_ids]
 
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Apply the cancels that a relay delivers from an outbox, and return the outcome of each.
 
-    A server defers a cancel that would let another task start before the relay has delivered the remaining cancels.
-    This function defers none, because in memory no task starts while a relay has cancels to deliver.
+    A server defers a cancel that would let another task start before the remaining cancels arrive. In memory, no task
+    starts while a relay has cancels to deliver, so none is deferred.
 
     A request's `scope` is TASK, or else includes the descendants. The answer leaves out a task that does not exist, and
     a flow without a `scope`. The relay then sends that cancel alone.
@@ -134,7 +126,7 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
 def _standing_cancel(
     store: Store, filters: Mapping[str, Any], end: datetime
 ) -> Callable[[TaskRow, str, datetime], bool]:
-    """Return a standing cancel: a function that says if an arriving task matches and was enqueued before `end`.
+    """Return a function that says whether an arriving task matches and was enqueued before `end`.
 
     Enqueue times come from the real clock, and `end` from the store's, so the function adds the store's offset.
     """
@@ -157,13 +149,12 @@ def _standing_cancel(
 def _matches(task: TaskRow, filters: Mapping[str, Any]) -> bool:
     values = {**task.document, "priority": task.priority}
     compared = filters.keys() & {"queue_id", "handler", "priority", "resource_key", "fairness_key"}
-    matches_tag = filters.get("tag") in (None, *task.tags)  # None means that there is no such filter.
+    matches_tag = filters.get("tag") in (None, *task.tags)
     return matches_tag and all(filters[name] == values.get(name) for name in compared)
 
 
 def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> bool:
-    """Whether this is the key of the `on_failure` or `on_settled` task of a canceled task that matches the filters."""
-    # The key of a follow-up task contains the ID of the task whose end caused it.
+    """Whether this is the key of a follow-up task of a canceled task that matches the filters."""
     cause = store.tasks.get(cause_in(key) or "")
     if cause is None or "parent_task_id" in filters:
         return False

@@ -1,9 +1,4 @@
-"""Chooses the task that the in-memory Orbit starts next, and says why a task has to wait.
-
-A `Key` is a fairness key, or None for the tasks without one. `queue.keys` has the limits of a queue's keys, and decides
-whose turn it is. The priority policy is STRICT, where a higher priority always goes first, or AGED, where it only gives
-a head start.
-"""
+"""Chooses the task that starts next, and says why a task has to wait."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
@@ -22,7 +17,7 @@ _AGED_STEP = timedelta(seconds=30)  # the head start for each level of priority
 
 
 def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | None:
-    """Start the next of the ready tasks that `can_run` accepts, and return it. None if no task may start."""
+    """Start and return the next ready task that `can_run` accepts, if any may start."""
     store.run_maintenance()
     ready: dict[str, list[TaskRow]] = defaultdict(list)
     for task in store.tasks.values():
@@ -38,7 +33,6 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
     task = min(candidates, key=partial(_claim_order, store.policy))
     queue = store.queues[task.queue_id]
     has_more = any(other is not task and other.fairness_key == task.fairness_key for other in ready[task.queue_id])
-    # This uses up the key's turn, and one start of its start rate.
     queue.keys.count_start(task.fairness_key, queue.key_defaults, has_more=has_more, now=store.now())
     store.start(task)
     return task
@@ -50,7 +44,7 @@ def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
     if task.is_behind_head:
         head = heads(store.tasks)[task.sequence_key]
         detail = {"sequence_key": task.sequence_key, "head_task_id": head.task_id, "head_state": head.state.value}
-        return {"reason": "SEQUENCE", "detail": {**detail, "halted": halts(head)}}  # halted: the head has failed
+        return {"reason": "SEQUENCE", "detail": {**detail, "halted": halts(head)}}
     if task.is_snoozed:
         return {"reason": "SNOOZED", "detail": {"available_at": format_instant(task.available_at)}}
     if task.state is not TaskState.READY or queue.paused:
@@ -71,9 +65,8 @@ def running_by_key(store: Store, queue: QueueRow) -> Counter[Key]:
 def _next_of_queue(
     store: Store, queue: QueueRow, ready: Sequence[TaskRow], can_run: Callable[[TaskRow], object]
 ) -> TaskRow | None:
-    """The task that this queue would start next."""
     keys = dict.fromkeys(task.fairness_key for task in sorted(ready, key=lambda task: task.available_at))
-    queue.keys.sync_ready_keys(keys)  # New keys join the rotation, and idle ones leave it.
+    queue.keys.sync_ready_keys(keys)
     if queue.paused or queue.held_until or not ready:
         return None
     running, now = running_by_key(store, queue), store.now()

@@ -1,4 +1,4 @@
-"""Lists the endings that workers follow up in the in-memory Orbit, like the server's `ledger/watches.py`."""
+"""Lists the endings that workers follow up, like the server's `ledger/watches.py`."""
 
 from typing import Any
 
@@ -7,7 +7,6 @@ from orbit_sdk.simulation.store import Store
 
 
 def watch_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:
-    """Return a page of the unconfirmed endings that the request asks for."""
     store.run_maintenance()  # This expires overdue tasks.
     kind, handlers = document["kind"], document.get("handlers")
     if kind == EndingKind.FAILURE:
@@ -31,7 +30,6 @@ def watch_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:
 
 
 def confirm_endings(store: Store, document: dict[str, Any]) -> dict[str, Any]:
-    """Stop listing these endings, and return the body of the response, which is empty."""
     for endings in store.endings.values():
         for ending_id in document["ending_ids"]:
             endings.pop(ending_id, None)

@@ -1,4 +1,4 @@
-"""Erases sensitive payloads in the in-memory Orbit, at the times of the server's `domain/upkeep/erasure.py`."""
+"""Erases sensitive payloads at the same times as the server's `domain/upkeep/erasure.py`."""
 
 from collections.abc import Container, Mapping
 from datetime import datetime
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def erase_unneeded(tasks: Mapping[str, TaskRow], followed_ids: Container[str], now: datetime) -> None:
     """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more.
 
-    `followed_ids` are the tasks that wait for their `on_failure` or `on_settled` tasks.
+    `followed_ids` are the tasks that wait for their follow-up tasks.
     """
     for task in tasks.values():
         has_secrets = task.sensitive and task.erased_at is None
@@ -23,10 +23,9 @@ def erase_unneeded(tasks: Mapping[str, TaskRow], followed_ids: Container[str], n
 
 
 def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -> bool:
-    """Whether the task or its parent may run again, or a follow-up task may still need the task's arguments."""
     if _may_run(tasks, task) or (task.parent_task_id is not None and _may_run(tasks, tasks[task.parent_task_id])):
         return True
-    # After a reconciliation, workers get at least RECONCILED_HOLD (a day) to enqueue the `on_settled` task.
+    # After a reconciliation, workers get at least RECONCILED_HOLD to enqueue the `on_settled` task.
     return task.reconciled_at is not None and now < task.reconciled_at + RECONCILED_HOLD
 
 

@@ -1,4 +1,4 @@
-"""The fairness keys of one queue in the in-memory Orbit: their settings, start rates and scheduling order."""
+"""The fairness keys of one queue: their settings, start rates and scheduling order."""
 
 import math
 from collections.abc import Collection, Mapping
@@ -26,10 +26,7 @@ class KeySettings:
 
 @dataclass(frozen=True)
 class _Bucket:
-    """A token bucket: the starts that a key had left at a point in time.
-
-    A `rate` allows `rate["starts"]` starts in `rate["per_ms"]` milliseconds. A key without a bucket has all of them.
-    """
+    """A token bucket: the starts that a key had left at a point in time. A key without a bucket has all of them."""
 
     starts: Fraction
     at: datetime
@@ -46,8 +43,8 @@ class QueueKeys:
     time* is the highest pass with which a task has started. After a start, the key's next pass is the virtual time plus
     its *stride*, which is 1 / weight. So a key with a higher weight gets its next turn sooner.
 
-    For each start, `dispatch.py` calls `sync_ready_keys`, leaves out the keys that have a `waiting_reason`, and calls
-    `choose` and then `count_start`. The parameter `defaults` always has the queue's limits for each key.
+    For each start, call `sync_ready_keys`, leave out the keys that have a `waiting_reason`, and call `choose` and then
+    `count_start`. `defaults` always has the queue's limits for each key.
     """
 
     def __init__(self) -> None:
@@ -71,7 +68,6 @@ class QueueKeys:
             self.overrides[key] = settings
 
     def effective(self, key: str, defaults: KeySettings) -> KeySettings:
-        """Return the key's settings, with the queue's defaults for the limits that it does not override."""
         own = self.overrides.get(key, defaults)
         max_running = defaults.max_running if own.max_running is None else own.max_running
         return replace(own, max_running=max_running, start_rate=own.start_rate or defaults.start_rate)
@@ -102,8 +98,7 @@ class QueueKeys:
     def sync_ready_keys(self, ready: Collection[Key]) -> None:
         """Assign a pass to each new key that has ready tasks, and drop the passes of idle keys.
 
-        The tasks without a key always have a pass. If a key's weight was raised, its stride is shorter, so the key gets
-        a new pass if that would be lower than its current one.
+        The tasks without a key always have a pass. A key whose weight was raised gets a new pass if that is lower.
         """
         self._passes = {key: next_pass for key, next_pass in self._passes.items() if key is None or key in ready}
         for key in ready:
@@ -113,8 +108,6 @@ class QueueKeys:
                 self._passes[key] = next_pass
 
     def choose(self, competing: Collection[Key], running: Mapping[Key, int]) -> Key:
-        """Return the key with the fewest running tasks for its weight, and among those the one with the lowest pass."""
-
         def rank(key: Key) -> tuple[Fraction, Fraction, bool]:
             running_per_weight = running[key] * self._stride(key)
             return running_per_weight, self._passes[key], key is not None  # The tasks without a key win a tie.

@@ -1,8 +1,7 @@
-"""Calls the reconcile functions of the in-memory Orbit's UNKNOWN tasks, and decides as a server does.
+"""Calls the reconcile functions of UNKNOWN tasks, and decides as a server does.
 
-A reconcile function finds that the work is DONE, NOT_DONE or FAILED, or leaves it undecided. It belongs to the task or
-to its *open step*: a step that has begun, and whose end was not recorded. For an atomic task, it is the search for the
-completion record.
+A reconcile function belongs to the task or to its open step. For an atomic task, it is the search for the completion
+record.
 """
 
 from collections import Counter
@@ -34,7 +33,7 @@ Doubt = tuple[str, int]
 
 
 class LocalInquiries:
-    """Makes the inquiries of one in-memory Orbit. There is no backoff: a test decides when to ask again."""
+    """Makes inquiries without a backoff: a test decides when to ask again."""
 
     def __init__(self, store: Store, numbers: Numbers, new_publisher: Callable[[], ChildPublisher]) -> None:
         self._store = store
@@ -46,7 +45,7 @@ class LocalInquiries:
     def ask(self, handlers: Handlers, asked: set[Doubt]) -> bool:
         """Call the reconcile function of each UNKNOWN task, and return whether any task was decided.
 
-        `run_pending` calls this repeatedly with one set, `asked`. Tasks in the set are skipped, and others are added.
+        Tasks in `asked` are skipped, and the others are added to it.
         """
         with self._store.lock:
             unknown = [task for task in self._store.tasks.values() if task.state is TaskState.UNKNOWN]
@@ -61,8 +60,8 @@ class LocalInquiries:
     def _ask(self, task: TaskRow, handler: Handler) -> None:
         """Call the reconcile function of the task or of its open step, if there is one, and act on the answer.
 
-        A reconcile function declares `after_ms`: how long the work may take to show, for example in a payment
-        provider's records. An earlier NOT_DONE proves nothing, and does not lead to a retry.
+        `after_ms` is how long the work may take to show, for example in a payment provider's records. An earlier
+        NOT_DONE proves nothing, and does not lead to a retry.
         """
         if task.open_step is not None and task.step_reconcile is not None:
             declared = decode(task.step_reconcile, numbers=self._numbers)
@@ -96,7 +95,6 @@ class LocalInquiries:
             elif waited >= timedelta(milliseconds=after_ms):
                 self._retry(task)
             if task.state is TaskState.UNKNOWN:
-                # The list of UNKNOWN tasks reads this. A task that is no longer asked about needs an operator.
                 task.is_asked_about = (task.task_id, task.revision) not in self._given_up
 
     def _apply_answer(self, task: TaskRow, answer: Answer) -> None:
@@ -142,7 +140,6 @@ class LocalInquiries:
 
 
 def _wait(awaitable: Awaitable[object], task: OfferedTask) -> object:
-    """Wait for the answer of an async reconcile function."""
     if not is_in_event_loop():
         return wait_in_lasting_loop(awaitable, task)
     with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.

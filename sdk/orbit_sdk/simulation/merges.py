@@ -1,4 +1,4 @@
-"""Decides in the in-memory Orbit whether a debounced or unique task is still wanted after some calls were canceled.
+"""Decides whether a debounced or unique task is still wanted after some calls were canceled.
 
 A call is known by the ID of the task that it created, or by its reference if it has joined a unique task.
 """

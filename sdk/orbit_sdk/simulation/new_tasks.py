@@ -1,8 +1,4 @@
-"""Builds the row of a new task for `Store`, and finds a submission's debounce group and unique key.
-
-A *document* is a request as the client sent it. A *submission* is that document after `read_submission` has checked it
-and filled in the defaults.
-"""
+"""Builds the row of a new task, and finds a submission's debounce group and unique key."""
 
 import itertools
 import secrets
@@ -36,8 +32,8 @@ def new_task(
     """
     began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
-    # A task normally becomes available no earlier than now. But if it replaces a task that was already due, it may be
-    # dated back to that task's time, and so keeps the group's place in the queue.
+    # A task that replaces one that was already due may be dated back to that task's time, and so keeps the group's
+    # place in the queue.
     not_before = now if replaced is None else min(now, replaced.available_at)
     available_at = max(not_before, _due_at(submission, began_at, debounce_started_at))
     deadline_at = _checked_deadline(submission, now - in_outbox, debounce_started_at)
@@ -45,7 +41,6 @@ def new_task(
     # scheduled tasks covers it. `Store.run_maintenance` then makes it READY.
     is_scheduled = available_at > now or submission["delay_ms"]
     parent_priority = None if parent is None else parent.priority
-    # The task gets the first of these priorities that is set.
     priorities = submission["priority"], parent_priority, queue.default_priority, default_priority
     return TaskRow(
         task_id=f"{next(_TASK_NUMBERS):08x}{secrets.token_hex(12)}",  # IDs increase, as on a server.
@@ -72,7 +67,6 @@ def new_task(
 def _checked_deadline(
     submission: dict[str, Any], called_at: datetime, debounce_started_at: datetime
 ) -> datetime | None:
-    """Return the task's deadline, if it has one. Raises Refused if the task would not be due before then."""
     expires_in_ms = submission["expires_in_ms"]
     if expires_in_ms is None:
         return None
@@ -112,21 +106,20 @@ def resubmission_of(source: TaskRow) -> dict[str, Any]:
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
     if source.retry["mode"] != "NEVER":
-        # A sleep or snooze ends an attempt, and raises `max_attempts` by one so that it costs no retry. The replay must
-        # not inherit those extra attempts.
+        # The replay must not inherit the attempts that waits have added to `max_attempts`.
         document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
     inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
     return {**document, **without_none(inherited), "replayed_from": source.task_id}
 
 
 def debounce_group_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
-    """Return what the calls of one debounce group share: queue, handler and key. None without a debounce."""
+    """Return what the calls of one debounce group share."""
     debounce = document.get("debounce")
     return None if debounce is None else (document["queue_id"], document["handler"], debounce["key"])
 
 
 def unique_scope_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
-    """Return what no two unfinished tasks may share: queue, handler and unique key. None without a unique key."""
+    """Return what no two unfinished tasks may share."""
     if "unique_key" not in document:
         return None
     return document["queue_id"], document["handler"], document["unique_key"]

@@ -2,10 +2,6 @@
 
 It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
 (schedules) can only be set and deleted by name. Operation intents are not supported. Call `run_pending` to run tasks.
-
-`SimulatedOrbit` is the client, with additional methods that inject faults, skip time and run tasks. It sends its
-requests to `_MemoryTransport`, which plays the server's views. The transport decodes the body, called the *document*,
-and calls the store. If that raises `Refused`, the transport answers with an error response.
 """
 
 import re
@@ -83,8 +79,8 @@ class SimulatedOrbit(PollingClient):
     ) -> None:
         self.store = Store(policy=Policy(policy), default_priority=default_priority)
         self.faults = _Faults()
-        self._schedule_clock = ScheduleClock()  # fires the schedules that are declared in code
-        self._plans = StoredPlans(self.store)  # has the schedules that were set at run time
+        self._schedule_clock = ScheduleClock()
+        self._plans = StoredPlans(self.store)
         known = {name: self.store.add_queue(name).queue_id for name in queues}
         credentials = Credentials("http://in-memory.invalid", "in-memory", queues=known, policy=Policy(policy))
         transport = _MemoryTransport(self.store, self.faults, self._plans)
@@ -136,7 +132,7 @@ class SimulatedOrbit(PollingClient):
         """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
             start, length = self.store.now(), timedelta(seconds=seconds)
-            self._schedule_clock.jump(start, length)  # `run_pending` later fires the schedules of this period.
+            self._schedule_clock.jump(start, length)  # `run_pending` fires this period's schedules.
             self.store.advance(length)
             self.store.run_maintenance()
             self._plans.fire(start, length)
@@ -152,7 +148,7 @@ class SimulatedOrbit(PollingClient):
             follow_ups.catch_up()
         registry = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
-        asked: set[Doubt] = set()  # the UNKNOWN tasks whose reconcile functions this call has already asked
+        asked: set[Doubt] = set()
         while limit is None or ran < limit:
             with self.store.lock:
                 task = start_next(self.store, partial(_handler_of, handlers=registry))
@@ -168,8 +164,7 @@ class SimulatedOrbit(PollingClient):
         return ChildPublisher(self.credentials, client=self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
-        """Run the attempt that `start_next` has begun, and store its steps, its progress and its outcome."""
-        # The attempt gets the first requested crash whose step this task has not recorded yet.
+        """Run the attempt that `start_next` has begun, and store its steps, progress and outcome."""
         crash = next((crash for crash in self.faults.deaths if crash[0] not in task.steps), None)
         publisher = self._new_publisher()
         attempt = LocalAttempt(
@@ -203,7 +198,7 @@ class SimulatedOrbit(PollingClient):
 
 def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
     name, version = task.document["handler"], task.document["handler_version"]
-    # The built-in handler runs flows (chains, groups and chords), and needs no registration.
+    # The built-in handler runs flows, and needs no registration.
     return built_in_handler(name, version) or handlers.get(name, version)
 
 
@@ -233,9 +228,8 @@ class _MemoryTransport:
         """There is nothing to close."""
 
     def _serve(self, request: Request) -> tuple[int, Json]:
-        """Answer a request with a status and the members of the response's body."""
         route = f"{request.method} {_ID.sub('{id}', request.path)}"  # such as "GET /v1/tasks/{id}"
-        requested_id = "".join(_ID.findall(request.path))  # empty if the path has no ID
+        requested_id = "".join(_ID.findall(request.path))
         row_id = self._resolve(requested_id) if request.path.startswith("/v1/tasks/") else requested_id
         try:
             if route == "POST /v1/queues":
@@ -272,7 +266,7 @@ class _MemoryTransport:
     def _serve_tasks(self, route: str, task_id: str, request: Request) -> Json | None:
         """Return the response's data, or None for an unsupported route, as all `_serve_` methods do."""
         store, query, key = self._store, dict(request.query), request.headers.get("Idempotency-Key", "")
-        document = decode(request.body or b"{}", numbers=Numbers.LITERAL)  # Numbers keep their text.
+        document = decode(request.body or b"{}", numbers=Numbers.LITERAL)
         match route:
             case "POST /v1/tasks":
                 return self._accepted(key, self._submit(key, document))
@@ -409,7 +403,6 @@ class _MemoryTransport:
         return self._store.accept("task.submit", key, document, enqueued_at, **options)
 
     def _is_new_key(self, key: str) -> bool:
-        """Whether no submission has been accepted under this idempotency key."""
         return ("task.submit", key) not in self._store.records
 
     def _accepted(self, key: str, receipt: Json) -> Json:
@@ -453,7 +446,7 @@ class _MemoryTransport:
         """
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
-            check_name(query.get(name, "-"), name)  # The default "-" is a valid name, so a missing filter passes.
+            check_name(query.get(name, "-"), name)
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
         self._store.run_maintenance()
@@ -466,7 +459,6 @@ class _MemoryTransport:
         return [task_json for task, task_json in rows if self._matches(task, task_json, query, states)]
 
     def _matches(self, task: TaskRow, task_json: Json, query: Mapping[str, str], states: Sequence[str]) -> bool:
-        """Whether the task, which the API shows as `task_json`, passes every filter of a query."""
         for name in _EQUALITY_FILTERS:
             if name in query and (name not in task_json or query[name] != str(task_json[name])):
                 return False
@@ -474,7 +466,7 @@ class _MemoryTransport:
             return False
         if query.get("tag") not in (None, *task.tags):
             return False
-        dead = "true" if self._store.is_dead(task) else "false"  # whether it is a dead letter
+        dead = "true" if self._store.is_dead(task) else "false"
         if query.get("dead") not in (None, dead):
             return False
         # Instants compare as text, and "9" sorts after all of them.
@@ -482,7 +474,6 @@ class _MemoryTransport:
         return query.get("created_from", "") <= created_at < query.get("created_to", "9")
 
     def _halted_sequences(self) -> list[Json]:
-        """Return the sequences whose head has failed and blocks the rest, the earliest halt first."""
         self._store.run_maintenance()
         sequences: list[Json] = []
         for key, (first, *rest) in in_order(self._store.tasks).items():
@@ -521,7 +512,6 @@ def _queue(queue: QueueRow) -> Json:
 
 
 def _steps(task: TaskRow) -> Json:
-    """Return a task's steps as the API lists them. A sensitive task's results are shown as null."""
     results = dict.fromkeys(task.steps) if task.sensitive else task.steps
     steps = [{"name": name, "state": "DONE", "result": result} for name, result in results.items()]
     if task.open_step is not None:
@@ -546,10 +536,7 @@ def _page_of_events(events: list[Json], query: Mapping[str, str]) -> Json:
 
 
 def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
-    """Return a page of fairness keys.
-
-    The cursor is a key, not a position, because a caller's changes can remove keys from earlier pages.
-    """
+    """Return a page of keys. The cursor is a key, because a caller's changes can remove keys from earlier pages."""
     if "key" in query:
         check_name(query["key"], "key")
         keys = [key_json for key_json in keys if key_json["key"] == query["key"]]
@@ -559,7 +546,7 @@ def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
 
 
 class _AsyncMemoryTransport:
-    """An async wrapper for `_MemoryTransport`, which does no I/O and can therefore be called directly."""
+    """Calls `_MemoryTransport` directly, because that does no I/O."""
 
     def __init__(self, transport: _MemoryTransport) -> None:
         self._transport = transport

@@ -1,4 +1,4 @@
-"""Applies the rows of `POST /v1/outbox:deliver` in the in-memory Orbit (see `shared/outbox/rows.py`)."""
+"""Applies the rows of `POST /v1/outbox:deliver` (see `shared/outbox/rows.py`)."""
 
 from collections.abc import Callable
 from dataclasses import fields

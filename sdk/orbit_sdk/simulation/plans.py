@@ -1,4 +1,4 @@
-"""Fires schedules in the in-memory Orbit.
+"""Fires schedules.
 
 A *jump* is a stretch of time that a test skips with `advance`. A schedule fires once for each of its times in a jump.
 """
@@ -28,7 +28,7 @@ class _Jump:
 
 
 class ScheduleClock:
-    """Fires the schedules that are declared in code, for the times that `advance` has skipped.
+    """Fires the schedules that are declared in code.
 
     `advance` only records a jump, because the schedules are not known until a test runs its tasks. Real time fires
     nothing, which keeps tests repeatable.
@@ -39,15 +39,11 @@ class ScheduleClock:
         self._fired: dict[str, int] = {}  # the number of jumps already fired, by schedule name
 
     def jump(self, start: datetime, length: timedelta) -> None:
-        """Record a stretch of time that `advance` skips, for the next `fire`."""
         earlier = self._jumps[-1].earlier + self._jumps[-1].length if self._jumps else timedelta()
         self._jumps.append(_Jump(start, length, earlier))
 
     def fire(self, orbit: OrbitClient, find: Callable[[], Sequence[TaskPlan]]) -> None:
-        """Submit one task for each time that has not been fired yet. `find` returns the schedules.
-
-        As on a server, a scheduled run is neither debounced nor sensitive.
-        """
+        """Submit one task for each time not fired yet. As on a server, it is neither debounced nor sensitive."""
         if not self._jumps:
             return
         for schedule in find():
@@ -90,7 +86,6 @@ class StoredPlans:
         return self._plans.pop(name, None) is not None
 
     def fire(self, start: datetime, length: timedelta) -> None:
-        """Submit one task for each time of each schedule within this jump."""
         for plan in self._plans.values():
             for _ in range(_firings(plan.when, plan.timezone, _Jump(start, length, plan.age))):
                 with suppress(Refused):  # A server also drops a run that it refuses, for example for a full queue.
@@ -99,7 +94,6 @@ class StoredPlans:
 
 
 def _firings(when: str | timedelta, timezone: str, jump: _Jump) -> int:
-    """Count the times of a schedule that fall within the jump, up to FIRINGS_MAX."""
     if isinstance(when, timedelta):
         # An interval counts only skipped time, so it fires at each of its multiples in the total length of the jumps.
         return min(FIRINGS_MAX, (jump.earlier + jump.length) // when - jump.earlier // when)

@@ -1,8 +1,4 @@
-"""Lists and changes a queue's fairness keys (`/v1/queues/{id}/keys`) in the in-memory Orbit.
-
-A key's *overrides* are its own settings, which replace the queue's defaults. `check_name` and `integers` raise Refused
-for an invalid name, or for a member outside its range.
-"""
+"""Lists and changes a queue's fairness keys (`/v1/queues/{id}/keys`)."""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -38,7 +34,6 @@ def set_key(store: Store, queue: QueueRow, document: Mapping[str, Any]) -> dict[
 
 
 def check_key_limits(document: Mapping[str, Any], *, prefix: str = "") -> None:
-    """Check `max_running` and `start_rate`, whose names in `document` begin with `prefix`."""
     given = {name: value for name, value in document.items() if value is not None}
     integers(given, {f"{prefix}max_running": _RUNNING_RANGE})
     integers(given.get(f"{prefix}start_rate", {}), _RATE_RANGES, inside=f"{prefix}start_rate.")

@@ -1,4 +1,4 @@
-"""Decides which steps and children a replay inherits in the in-memory Orbit."""
+"""Decides which steps and children a replay inherits."""
 
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Defines the rows in which the in-memory Orbit keeps its queues and tasks. `store.py` changes them.
+"""Defines the rows of queues and tasks.
 
 The fields of rows have the names of the client's models, so that `as_json` can write what those models read.
 """
@@ -28,8 +28,6 @@ def as_json(row: object, model: type[Model]) -> dict[str, Any]:
 
 @dataclass
 class QueueRow:
-    """A queue, with its settings and the state of its fairness keys."""
-
     queue_id: str
     name: str
     created_at: datetime
@@ -68,8 +66,6 @@ class QueueRow:
 
 @dataclass
 class TaskRow:
-    """A task, with its attempts and steps."""
-
     task_id: str
     queue_id: str
     document: dict[str, Any]  # as it was submitted
@@ -92,17 +88,17 @@ class TaskRow:
     result: Any = None
     error: dict[str, Any] | None = None
     cancel_requested: bool = False
-    replayed_from: str | None = None  # the ID of the original, if this task is a replay
-    replayed_as: str | None = None  # the ID of this task's replay
+    replayed_from: str | None = None
+    replayed_as: str | None = None
     first_task_id: str | None = None  # for a replay that does not start over: the task that began its work
-    superseded_by: str | None = None  # the ID of the newer task of its debounce group that replaced it
+    superseded_by: str | None = None  # the newer task of its debounce group that replaced it
     dismissed: bool = False  # An operator has removed it from the dead letters.
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()
     erased_at: datetime | None = None  # when its sensitive payload was erased
     reconciled_at: datetime | None = None  # if a reconciliation ended it
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
-    open_step: str | None = None  # a step that has begun, and whose end is not recorded
+    open_step: str | None = None
     step_reconcile: str | None = None  # JSON that names the open step's reconcile function and its arguments
     has_reconcile: bool = False  # The handler of the latest attempt has a reconcile function.
     is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
@@ -112,12 +108,11 @@ class TaskRow:
     sequence_key: str | None = None
     sequence_on_failure: str | None = None  # "continue", or None if its failure halts the sequence
     place: int = 0  # its rank in its sequence, the lowest first; 0 if it is in none
-    # While it waits behind the head of its sequence, its own start time is kept here. Otherwise this is None.
+    # Its own start time is kept here only while it waits behind the head of its sequence.
     due_at_turn: datetime | None = None
 
     @property
     def is_behind_head(self) -> bool:
-        """Whether it waits for an earlier task of its sequence."""
         return self.state is TaskState.SCHEDULED and self.due_at_turn is not None
 
     @property

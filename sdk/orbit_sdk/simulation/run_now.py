@@ -1,4 +1,4 @@
-"""Makes delayed and retrying tasks due in the in-memory Orbit."""
+"""Makes delayed and retrying tasks due."""
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -27,9 +27,9 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
 
 def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
     """Make the tasks due that await a retry, and with `delayed` also those that have never started."""
-    check_name(document.get("error_code", "-"), "error_code")  # The filter is optional, and "-" is a valid name.
+    check_name(document.get("error_code", "-"), "error_code")
     if "queue_id" in document:
-        store.queue(document["queue_id"])  # This raises Refused if there is no such queue.
+        store.queue(document["queue_id"])  # This raises for an unknown queue.
     now = store.now()
     # Tasks that changed after `as_of` are left alone, so that repeating the request does not skip a later backoff.
     as_of = min(now, datetime.fromisoformat(document["as_of"])) if "as_of" in document else now
@@ -42,7 +42,6 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
 
 
 def _is_selected(task: TaskRow, document: Mapping[str, Any], as_of: datetime) -> bool:
-    """Whether the bulk request `document` applies to a scheduled task."""
     was_waiting = task.updated_at <= as_of < task.available_at
     if not was_waiting or task.is_behind_head:
         return False

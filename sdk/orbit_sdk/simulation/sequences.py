@@ -1,8 +1,4 @@
-"""Keeps the tasks of a sequence in order in the in-memory Orbit.
-
-`task.place` is a task's rank in its sequence, or 0 if it is in none. While a task waits behind the head,
-`task.due_at_turn` keeps its own start time. `ENDS` are the final states.
-"""
+"""Keeps the tasks of a sequence in order."""
 
 from collections.abc import Mapping
 from datetime import datetime
@@ -16,7 +12,6 @@ if TYPE_CHECKING:
 
 
 def heads(tasks: Mapping[str, TaskRow]) -> dict[str | None, TaskRow]:
-    """Return the first task of each sequence, by its key."""
     return {key: members[0] for key, members in in_order(tasks).items()}
 
 
@@ -32,7 +27,6 @@ def in_order(tasks: Mapping[str, TaskRow]) -> dict[str | None, list[TaskRow]]:
 def halts(task: TaskRow) -> bool:
     """Whether the task has failed and blocks its sequence until it is replayed or dismissed."""
     is_dead = task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
-    # A `sequence_on_failure` of None stands for the default, "halt".
     return is_dead and task.sequence_key is not None and task.sequence_on_failure is None
 
 
@@ -55,7 +49,7 @@ def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, q
     while ancestor is not None and (ancestor.state not in ENDS or ancestor.state is TaskState.FAILED):
         keys.add(ancestor.sequence_key)
         ancestor = tasks.get(ancestor.parent_task_id or "")
-    if not keys - {None}:  # No ancestor is in a sequence.
+    if not keys - {None}:
         return 0
     waiting = (task for task in tasks.values() if task.due_at_turn is not None and task.state not in ENDS)
     return sum(task.queue_id == queue_id and task.sequence_key in keys for task in waiting)

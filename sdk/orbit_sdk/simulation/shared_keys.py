@@ -1,4 +1,4 @@
-"""The rules of the in-memory Orbit for tasks that share a unique key or a debounce key."""
+"""The rules for tasks that share a unique key or a debounce key."""
 
 from collections.abc import Collection
 from typing import Any
@@ -13,9 +13,8 @@ _WAITING = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 def holder_of_key(tasks: Collection[TaskRow], document: dict[str, Any], *, may_borrow: bool) -> TaskRow | None:
     """Return the newest waiting or running task that has the document's unique key, unless it is being canceled.
 
-    `may_borrow` is for the replay of a failed task that halts its sequence. It ignores the tasks that wait in a
-    sequence. A later task of the halted sequence may have the same key. If the replay were refused as a duplicate, the
-    sequence would stay halted, and that task would never run.
+    `may_borrow` ignores the tasks that wait in a sequence. It is for the replay of a task that halts its sequence: if a
+    later task with the same key made the replay a duplicate, neither would ever run.
     """
     active = [task for task in _with_unique_key(tasks, document) if task.state in (*_WAITING, TaskState.RUNNING)]
     holders = [task for task in active if not task.cancel_requested and (not may_borrow or task.due_at_turn is None)]

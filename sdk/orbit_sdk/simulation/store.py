@@ -1,10 +1,7 @@
-"""Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states.
+"""Stores the queues, tasks, idempotency records and events, and changes their states.
 
-The in-memory Orbit replaces a server in tests. `orbit.py` turns each API request into calls of `Store`, which
-follows the server's rules. A task enters through `accept`, runs between `start` and `finish`, and changes its state
-with `move`. There is no background thread: `run_maintenance` applies the time-based changes when a request needs them.
-
-A *document* is a request as the client sent it, and a *submission* is its checked form.
+A task enters through `accept`, runs between `start` and `finish`, and changes its state with `move`. There is no
+background thread: `run_maintenance` applies the time-based changes when a request needs them.
 """
 
 import secrets
@@ -59,7 +56,7 @@ def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str
 
 
 def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
-    """Return how long a failed task waits for its retry, or None if it gets none."""
+    """Return the delay before a failed task's retry, or None if it gets none."""
     retry = task.retry
     may_repeat = retry["mode"] == "SAFE" or (retry["mode"] == "ON_REQUEST" and report.retry_requested)
     if not may_repeat or not report.retryable or task.attempts >= task.max_attempts:
@@ -85,8 +82,7 @@ class Store:
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}
         self._call_digests: dict[tuple[str, str], str | None] = {}  # to say which options of a reused key differ
         self.events: list[dict[str, Any]] = []
-        # Bulk cancels also apply to calls that were still in an outbox. Each of these functions says whether one of
-        # them covers a new task, given its idempotency key and when it was enqueued.
+        # Each function says whether it cancels a new task, given its idempotency key and when it was enqueued.
         self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
         # By task ID or by the name of a plan: the position in an outbox of its latest call or change.
         self.positions: dict[str, Position | None] = {}
@@ -104,7 +100,6 @@ class Store:
         return datetime.now(UTC) + self.clock_offset
 
     def advance(self, period: timedelta) -> None:
-        """Move the store's clock forward."""
         self.clock_offset += period
         self._advances.append((datetime.now(UTC), period))
 
@@ -179,7 +174,6 @@ class Store:
         """
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
-        # This digest only serves to name the options that differ in a later conflict.
         call_digest = call_digest_of(submission) if operation == "task.submit" else None
         if (operation, key) in self.records:
             digest, receipt = self.records[operation, key]
@@ -196,7 +190,7 @@ class Store:
         resumes_sequence = bool(place)
         holder = None if resumes_sequence else self._holder(document)  # the unfinished task with the same unique key
         is_full = self._is_full(queue, parent_id=document.get("parent_task_id", parent_id))
-        replaced = self._replaced_by(submission)  # the waiting task of the same debounce group
+        replaced = self._replaced_by(submission)
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
         task = new_task(
             queue,
@@ -208,7 +202,7 @@ class Store:
             in_outbox=in_outbox,
             default_priority=self.default_priority,
         )
-        check_ancestors(self.tasks, task)  # This raises Refused if it shares a sequence with an unfinished ancestor.
+        check_ancestors(self.tasks, task)
 
         has_expired = task.is_past_deadline(task.created_at)
         is_canceled = is_tombstone or (enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at))
@@ -242,9 +236,7 @@ class Store:
         return receipt
 
     def _is_full(self, queue: QueueRow, *, parent_id: str | None) -> bool:
-        """Whether the queue has reached its `max_unfinished`, for a new task with this parent."""
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
-        # Tasks that wait in a sequence behind an ancestor do not count, because the ancestor needs room for children.
         unfinished -= waiting_for_ancestors(self.tasks, parent_id, queue.queue_id)
         return queue.max_unfinished is not None and unfinished >= queue.max_unfinished
 
@@ -256,10 +248,10 @@ class Store:
         if shared_keys.follows_stopping_task(self.tasks.values(), task):
             task.state = TaskState.SCHEDULED
         if task.sequence_key is not None:
-            task.place = place or len(self.tasks) + 1  # A new task goes last. 0 means "no place".
+            task.place = place or len(self.tasks) + 1  # A new task goes last.
             if not place and task.sequence_key in heads(self.tasks):
                 task.state = TaskState.SCHEDULED
-                task.due_at_turn = task.available_at  # kept until it is the head
+                task.due_at_turn = task.available_at
                 task.available_at = _NEVER
         self.tasks[task.task_id] = task
         self.add_event(task, EventType.ACCEPTED)
@@ -369,7 +361,7 @@ class Store:
     def finish(self, task: TaskRow, report: Report) -> None:
         """End an attempt, by the table of docs/reference/task-states.md."""
         self.end_attempt(task, report.outcome, error_of(report))
-        stopped = task.stopped_state(self.now())  # CANCELED or EXPIRED if the task must not run again, or else None
+        stopped = task.stopped_state(self.now())
         if report.hold is not None:
             length = timedelta(milliseconds=min(report.snooze_ms or 0, limits.HOLD_MS_MAX))
             self.queues[task.queue_id].hold(report.hold, task.fairness_key, self.now() + length)
@@ -382,7 +374,7 @@ class Store:
             self.move(task, TaskState.SUCCEEDED)
         elif report.outcome == "UNKNOWN":
             self.move(task, TaskState.UNKNOWN)
-        elif task.open_step is not None:  # A step has begun and its end is not recorded, so it may have taken effect.
+        elif task.open_step is not None:  # The step may have taken effect.
             task.error = _step_unknown(task.open_step, cause=task.error)
             self.move(task, TaskState.UNKNOWN)
         elif report.outcome in ("WAITING", "CANCELED"):
@@ -405,7 +397,7 @@ class Store:
         task.wait = None if is_over else wait
         task.max_attempts += 1
         task.waits += 1
-        task.losses = 0  # Lost attempts are counted since the last wait.
+        task.losses = 0
         task.error = error_of(report) or task.error
         event = "WAITING" if report.code is None else "RETRY_SCHEDULED"
         self.move(task, TaskState.READY if is_over else TaskState.SCHEDULED, event)
@@ -466,7 +458,6 @@ class Store:
         return task
 
     def _is_wait_over(self, task: TaskRow, wait: dict[str, Any]) -> bool:
-        """Whether an awaited signal has arrived, or all awaited children have ended."""
         if any(f"signal:{name}" in task.steps for name in wait.get("signals", ())):
             return True
         return "children" in wait and all(child.state in ENDS for child in self.children(task))
@@ -475,14 +466,14 @@ class Store:
         return [child for child in self.tasks.values() if child.parent_task_id == task.task_id]
 
     def run_maintenance(self) -> None:
-        """Apply the changes that are due by now, such as expiries and erasures, as the server's periodic jobs do."""
+        """Apply the changes that are due by now, as the server's periodic jobs do."""
         now = self.now()
         for queue in self.queues.values():
             queue.drop_ended_holds(now)
         for task in self.tasks.values():
             if task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
-        wake_heads(self.tasks, now)  # The new head of each sequence gets its own start time back.
+        wake_heads(self.tasks, now)
         for task in self.tasks.values():
             if task.state is not TaskState.SCHEDULED:
                 continue
@@ -579,7 +570,7 @@ class Store:
         return task
 
     def is_dead(self, task: TaskRow) -> bool:
-        """Whether the task is a dead letter: it has failed, and was neither replayed nor dismissed."""
+        """Whether the task is a dead letter."""
         return task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
 
     def replay(self, key: str, task_id: str, document: dict[str, Any]) -> dict[str, Any]:
@@ -594,7 +585,7 @@ class Store:
                 return {**earlier_receipt, "deduplicated": True}  # Without the payload, `accept` cannot compare it.
         with_steps = document.pop("steps", True)
         resubmission = resubmission_of(source)
-        place = source.place if halts(source) else 0  # 0 unless the original's failure blocks its sequence
+        place = source.place if halts(source) else 0
         holder = self._holder(resubmission, may_borrow=bool(place))
         if record is None and holder is not None:
             detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}

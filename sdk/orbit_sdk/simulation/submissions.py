@@ -1,7 +1,4 @@
-"""Validates the submissions of the in-memory Orbit, and fills in their defaults.
-
-It also computes the digests by which `Store` compares two submissions that have the same idempotency key.
-"""
+"""Validates submissions, fills in their defaults and computes their digests."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -45,7 +42,7 @@ def invalid(field: str, reason: str) -> Refused:
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     """Check a request, and return it with its defaults filled in. Raises Refused where Orbit would.
 
-    `document` was decoded with literal numbers, which means that each number is a `Literal` with its original text.
+    `document` may have numbers as `Literal` text.
     """
     declared = {name: value for name, value in document.items() if name in TaskRequest.__struct_fields__}
     try:
@@ -91,7 +88,7 @@ def digest_of(submission: dict[str, Any]) -> bytes:
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
-    # These members may differ when a submission is repeated, so they are overwritten with None.
+    # These members may differ when a submission is repeated.
     ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags", "undo"))
     return canonical({**submission, "available_at": available_at, **ignored})
 

@@ -1,4 +1,4 @@
-"""Simulates the frames of an event subscription by polling the in-memory Orbit."""
+"""Simulates the frames of an event subscription by polling."""
 
 import asyncio
 import time
@@ -19,7 +19,7 @@ _DEPTH_MEMBERS = ("backlog_by_priority", "oldest_waiting_ms_by_priority")
 
 
 class PollingClient(OrbitClient):
-    """A client whose subscriptions poll: it overrides `_frames`, which would read from a WebSocket."""
+    """A client whose subscriptions poll instead of reading from a WebSocket."""
 
     def _frames(self, subscription: Subscription) -> Generator[str | bytes]:
         depths: dict[str, object] = {}

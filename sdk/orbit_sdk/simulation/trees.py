@@ -1,4 +1,4 @@
-"""Counts a task's children, and cancels it with all its descendants, in the in-memory Orbit."""
+"""Counts a task's children, and cancels it with all its descendants."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -106,7 +106,6 @@ def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
 
 
 def _children_and_replays(store: Store, task: TaskRow) -> list[TaskRow]:
-    """Return the task's children, followed by their replays and the replays of those."""
     found: list[TaskRow] = []
     generation = [child for child in store.children(task) if child.replayed_from is None]
     while generation:

@@ -1,7 +1,6 @@
-"""Lists the UNKNOWN tasks of the in-memory Orbit, and reconciles many of them.
+"""Lists the UNKNOWN tasks, and reconciles many of them.
 
-An *incident* groups the tasks that became UNKNOWN for one cause. An *open step* is a step that has begun, and whose end
-was not recorded.
+An *incident* groups the tasks that became UNKNOWN for one cause.
 """
 
 import hashlib
@@ -24,10 +23,7 @@ class UnknownTasks:
         self._store = store
 
     def page(self, query: Mapping[str, str]) -> Json:
-        """Return a page of the UNKNOWN tasks that match the query.
-
-        The cursor is a task's ID, not a position in the list, because the caller may resolve earlier pages.
-        """
+        """Return a page of matching tasks. The cursor is a task's ID, because the caller may resolve earlier pages."""
         self._store.run_maintenance()
         tasks = list(self._store.tasks.values())
         if "cursor" in query:
@@ -45,10 +41,7 @@ class UnknownTasks:
         }
 
     def reconcile(self, document: Json) -> Json:
-        """Apply one decision to each listed task, and return which were resolved and which were skipped.
-
-        A real server lists the tasks that it had no time for as `remaining`. Here there are never any.
-        """
+        """Apply one decision to each listed task. Unlike a server, this has time for all, so none is `remaining`."""
         if not 1 <= len(document["reason"]) <= _REASON_LENGTH_MAX:
             rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
@@ -80,7 +73,7 @@ class UnknownTasks:
 def _document(task: TaskRow) -> Json:
     """Return the task as the list shows it. There is only one worker, so all lost attempts are one incident."""
     attempt, handler = task.history[-1], task.document["handler"]
-    # An incident is identified by its cause. If the task itself has reported UNKNOWN, each handler is a separate one.
+    # If the task itself has reported UNKNOWN, each handler is a separate incident.
     cause, origin = ("WORKER_LOST", "") if attempt["state"] == "LOST" else ("REPORTED", handler)
     return {
         "task_id": task.task_id,
@@ -92,5 +85,5 @@ def _document(task: TaskRow) -> Json:
         "worker_name": attempt["worker_name"],
         "since": attempt["finished_at"],
         "has_open_step": task.open_step is not None,
-        "needs_operator": not task.is_asked_about,  # true unless a reconcile function will be asked again
+        "needs_operator": not task.is_asked_about,
     }

@@ -1,17 +1,8 @@
 """Reads and writes JSON without changing a digit of any number.
 
 Python's own `json` loses digits (`0.1000000000000000055` becomes `0.1`), accepts what Orbit refuses (`NaN`, duplicate
-keys, lone surrogates) and turns keys that are not strings into strings. Here:
-
-- integers of any size are `int`, in both directions;
-- a number with a fraction or an exponent is read as `float` only where the shortest text of that float is the same
-  number; anything else is read as `decimal.Decimal`, so nothing is ever silently rounded. `Numbers.DECIMAL` reads all
-  of them as `Decimal`, which also keeps trailing zeros (`1.10`); `Numbers.LITERAL` keeps every number as the text that
-  was sent (`Literal`), for programs that pass documents on unchanged. An exponent that no `Decimal` holds is a
-  `Literal` too;
-- `Decimal` and `Literal` are written as the digits they hold;
-- a `MarkedDecimal` is written with an exponent that no float formatter produces (`19.99E-0`, `1E+0003`), and such a
-  number is always read as `Decimal`. Every other JSON parser reads the same number.
+keys, lone surrogates) and turns keys that are not strings into strings. Here, integers of any size are `int`, and
+`Decimal` and `Literal` are written as the digits they hold.
 """
 
 import enum
@@ -44,7 +35,13 @@ class JsonSyntaxError(InvalidJson):
 
 
 class Numbers(enum.Enum):
-    """How `decode` reads numbers. The module's docstring describes the three ways."""
+    """How `decode` reads numbers. One whose exponent no `Decimal` holds is always a `Literal`.
+
+    - EXACT reads a number with a fraction or an exponent as `float` if the shortest text of that float is the same
+      number, and otherwise as `Decimal`.
+    - DECIMAL reads all of those as `Decimal`, which also keeps trailing zeros (`1.10`).
+    - LITERAL keeps every number as its text, for programs that pass documents on unchanged.
+    """
 
     EXACT = "exact"
     DECIMAL = "decimal"
@@ -83,7 +80,7 @@ def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
         raise InvalidJson(f"is not UTF-8: {error.reason} at byte {error.start}") from None
     if text.startswith("\ufeff"):
         raise InvalidJson("begins with a byte order mark")
-    value = _decode(text, numbers, int)  # If an integer is too long for `int`, this starts over with `_long_integer`.
+    value = _decode(text, numbers, int)
     # Valid UTF-8 can express a lone surrogate only by an escape such as \ud800, so most documents skip this check.
     if _SURROGATE_ESCAPE.search(text) is not None:
         _refuse_lone_surrogates(value)
@@ -111,7 +108,7 @@ def _decoder(numbers: Numbers, parse_int: Callable[[str], int]) -> json.JSONDeco
 
 
 def _long_integer(text: str) -> int:
-    """`int(text)` for any number of digits. Long text is split in half recursively."""
+    """`int(text)` for any number of digits."""
     if text.startswith("-"):
         return -_long_integer(text[1:])
     if len(text) <= _DIGITS_MAX:
@@ -129,7 +126,6 @@ def _decimal_number(text: str) -> Decimal | Literal:
 
 
 def _exact_number(text: str) -> float | Decimal | Literal:
-    """Read a non-integer number as a float, unless that changes it or it is marked as a Decimal."""
     number = float(text)
     if repr(number) == text:
         return number
@@ -141,7 +137,6 @@ def _exact_number(text: str) -> float | Decimal | Literal:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Build a dict, and refuse a key that appears twice."""
     result = dict(pairs)
     if len(result) != len(pairs):
         seen: set[str] = set()

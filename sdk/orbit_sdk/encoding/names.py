@@ -18,7 +18,7 @@ _REVISION = re.compile(r"[1-9]\d{0,19}", re.ASCII)
 
 
 def is_id(text: object) -> bool:
-    """Whether `text` has the form of an Orbit id: 32 lower-case hex digits."""
+    """Whether `text` has the form of an Orbit id."""
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
@@ -28,16 +28,13 @@ def _matching(pattern: re.Pattern[str], description: str, value: object) -> str:
     return value
 
 
-# Types for the fields of models. `typed_json` validates such a field by calling the function in `ReadBy`.
+# Types for the fields of models.
 Id = Annotated[str, ReadBy(partial(_matching, _ID, "32 lower-case hex digits"))]
 Revision = Annotated[str, ReadBy(partial(_matching, _REVISION, "a decimal string"))]
 
 
 def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) -> str:
-    """Return `text` if it is a valid name: printable, with no whitespace except inner spaces (U+0020).
-
-    Raises ConfigError, whose message begins with `what`, the name of the setting or argument.
-    """
+    """Return `text` if it is a valid name. Raises ConfigError, whose message begins with `what`."""
     if isinstance(text, str) and 1 <= len(text) <= length_max and text.isprintable() and text == text.strip(" "):
         return text
     rule = f"1 to {length_max} printable characters without leading or trailing spaces"
@@ -46,7 +43,6 @@ def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) 
 
 
 def checked_integer(value: object, what: str, lowest: int, highest: int) -> int:
-    """Return `value` if it is an integer in the range. Raises ConfigError, whose message begins with `what`."""
     if type(value) is not int or not lowest <= value <= highest:
         raise ConfigError(f"{what} must be an integer from {lowest} to {highest}, not {value!r}")
     return value
@@ -69,14 +65,13 @@ def checked_duration(shortest: timedelta, longest: timedelta, value: object, nam
 
 
 def string_or_function(check: Callable[[Any, str], str], value: Any, name: str) -> Any:
-    """Validate an option that is either a string, which `check` validates, or a function that computes one."""
     if inspect.iscoroutinefunction(value):
         raise ConfigError(f"{name} cannot be an async function")
     return value if callable(value) else check(value, name)
 
 
 def checked_database(value: object, name: str) -> bool | str:
-    """Return the value of an `atomic` option, which `name` describes in the error. Raises ConfigError."""
+    """Return the value of an `atomic` option. Raises ConfigError."""
     if not isinstance(value, bool | str) or value == "":
         raise ConfigError(f"{name} must be True, False or the alias of a database, not {value!r}")
     return value

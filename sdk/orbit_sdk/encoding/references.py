@@ -14,7 +14,6 @@ def reference_of(key: str) -> str:
 
 def result_id_field(payload: Any) -> dict[str, str]:
     """The log field `result_id` if `payload` is that of a Django task from the outbox. Empty for any other task."""
-    # `typed` is an optional member, which lists the arguments that were converted to JSON.
     if not isinstance(payload, dict) or payload.keys() - {"typed"} != _OUTBOX_CALL_MEMBERS:
         return {}
     result_id = payload["id"]

@@ -28,7 +28,6 @@ def escape_line(text: str) -> str:
 
 
 def escape_to_ascii(text: str) -> str:
-    """Escape everything except printable ASCII."""
     return _NOT_PRINTABLE_ASCII.sub(_json_escape, text)
 
 

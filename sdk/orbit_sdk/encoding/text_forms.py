@@ -8,8 +8,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-# An ISO 8601 duration such as `-P1DT2H3M4.5S`. The groups are the sign, days, hours, minutes and seconds. Each is
-# optional, and `(?=.)` rejects a bare `P`.
+# An ISO 8601 duration such as `-P1DT2H3M4.5S`. `(?=.)` rejects a bare `P`.
 _DURATION = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?")
 
 
@@ -26,7 +25,6 @@ def printed_forms(text: str) -> Iterator[str]:
     The worker masks these too when it hides a sensitive argument.
     """
     for parse in PARSERS.values():
-        # The parser raises if the text is no value of its type.
         with suppress(ValueError, ArithmeticError):
             value = parse(text)
             # Parsers also accept other spellings, but only Orbit's own can stand for an argument. A Decimal is printed
@@ -37,7 +35,7 @@ def printed_forms(text: str) -> Iterator[str]:
 
 
 def _duration_text(duration: timedelta) -> str:
-    """Write a duration as in ISO 8601, such as `P1DT2H0.5S`. Units whose count is zero are left out."""
+    """Write a duration such as `P1DT2H0.5S`. Units whose count is zero are left out."""
     length = abs(duration)
     seconds = f"{length.seconds % 60}.{length.microseconds:06}".rstrip("0").rstrip(".")
     counts = {"H": str(length.seconds // 3600), "M": str(length.seconds // 60 % 60), "S": seconds}

@@ -5,8 +5,7 @@ datetime`, enums of strings, `list`, `tuple`, `dict`, unions, other dataclasses 
 pydantic is installed. Nothing is converted but JSON arrays to tuples, objects to dataclasses, strings to times and
 enums, and numbers to the annotated `float` or `Decimal`.
 
-A *reader* is a function that takes a decoded value and returns it converted, or raises TypeMismatch. `reader_of` builds
-one for an annotation, from the functions below. A *place* is a value's path in messages, such as `data.tags[0]`.
+A *reader* is a function that takes a decoded value and returns it converted, or raises TypeMismatch.
 """
 
 import dataclasses
@@ -69,12 +68,8 @@ def read(annotation: Any, value: Any, place: str) -> Any:
 
 
 def reader_of(annotation: Any) -> Reader:
-    """A function that turns a decoded value into `annotation`, or raises TypeMismatch.
-
-    Raises ConfigError for an annotation that a value cannot be checked against.
-    """
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)  # `list[int]` gives list, (int,)
-    # A converter below takes its settings first and the value last, so `partial` turns it into a reader.
+    """Build the reader for an annotation. Raises ConfigError if no value can be checked against it."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is None:
         if annotation in _PLAIN:
             return _PLAIN[annotation]
@@ -102,7 +97,7 @@ def reader_of(annotation: Any) -> Reader:
     if origin in (dict, Mapping):
         item_reader = reader_of(arguments[1])
         if item_reader is _unchanged:
-            return _members  # The items need no conversion, so only the object itself is checked.
+            return _members
         return partial(_mapping, item_reader)
     if origin in (typing.Union, UnionType):
         options = [reader_of(argument) for argument in arguments if argument is not NoneType]
@@ -122,13 +117,11 @@ def _unchanged(value: Any) -> Any:
 
 
 def _instance(kind: Any, description: str, value: Any) -> Any:
-    """Return `value` if it is an instance of `kind`. A boolean does not count as a number."""
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
         raise TypeMismatch(f"must be {description}")
     return value
 
 
-# These three check a value's JSON type and return it unchanged. `_number` first takes the description for the error.
 _array = partial(_instance, list, "an array")
 _members = partial(_instance, dict, "an object")
 _number = partial(_instance, int | float | Decimal)
@@ -202,7 +195,6 @@ def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
 
 
 def _tuple(readers: list[Reader], any_length: bool, value: Any) -> tuple[Any, ...]:
-    """Read a tuple. It has one reader for each element, or with `any_length` (`tuple[int, ...]`) one for all."""
     if not any_length and len(_array(value)) != len(readers):
         raise TypeMismatch(f"must have {len(readers)} elements")
     return tuple(_elements(cycle(readers), value))
@@ -213,7 +205,6 @@ def _mapping(item_reader: Reader, value: Any) -> dict[str, Any]:
 
 
 def _values(members: Mapping[str, Any], reader_for: Callable[[str], Reader]) -> dict[str, Any]:
-    """Read an object's members, each with the reader that `reader_for` returns for its name."""
     converted, name = {}, ""
     try:
         for name, member in members.items():
@@ -224,7 +215,6 @@ def _values(members: Mapping[str, Any], reader_for: Callable[[str], Reader]) -> 
 
 
 def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
-    """Read the value with the first option that accepts it."""
     if value is None and nullable:
         return None
     if len(options) == 1:
@@ -249,8 +239,8 @@ if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that a
 def _build_object_reader(annotation: Any) -> Reader:
     """Build and register the reader of a dataclass or a TypedDict.
 
-    The class may contain itself, as `TaskError.cause` does. So its reader is registered first, and the readers of its
-    members are built afterwards. In the other order, building them would never end.
+    The class may contain itself, as `TaskError.cause` does, so its reader is registered before those of its members are
+    built.
     """
     # These two are filled at the end of this function, before `read` is first called.
     readers: dict[str, Reader] = {}
@@ -264,7 +254,6 @@ def _build_object_reader(annotation: Any) -> Reader:
         if not required <= members.keys():
             raise TypeMismatch("is missing", f".{min(required - members.keys())}")
         if is_model:
-            # Unknown members are ignored, and null stands for an optional member's default.
             members = {
                 name: member
                 for name, member in members.items()
@@ -301,7 +290,6 @@ def _field_types(annotation: Any) -> tuple[dict[str, Any], set[str]]:
         required = {name for name in annotation.__required_keys__ if origins[name] is not typing.NotRequired}
         return hints, required | {name for name in hints if origins[name] is typing.Required}
     fields = [field for field in dataclasses.fields(annotation) if field.init]
-    # A field is required if it has neither a default nor a default factory.
     required = {field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING}
     return {field.name: hints[field.name] for field in fields}, required
 

@@ -1,8 +1,7 @@
 """Records which arguments and results were converted to JSON, because only those may be converted back.
 
-An annotation alone cannot decide it: a string that was passed for a `UUID` must arrive as a string. A payload lists
-the positions and names of its converted arguments in `typed`. A converted value outside a payload, such as a result, is
-*wrapped* instead: it becomes `{"$orbit.typed": value}`.
+An annotation alone cannot decide it: a string that was passed for a `UUID` must arrive as a string. A payload lists the
+positions and names of its converted arguments in `typed`. A value outside a payload, such as a result, is wrapped.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,19 +12,17 @@ Arguments = tuple[list[Any], dict[str, Any]]
 
 
 def wrapped(value: object) -> dict[str, object]:
-    """Mark a JSON value as the converted form of another type."""
     return {_MARK: value}
 
 
 def is_wrapped(value: object) -> bool:
-    """Return whether the value is wrapped, or is a list with a wrapped item, such as the results of a group."""
+    """Whether the value is wrapped, or is a list with a wrapped item, such as the results of a group."""
     if isinstance(value, list):
         return any(map(is_wrapped, value))
     return isinstance(value, dict) and len(value) == 1 and _MARK in value
 
 
 def unwrapped(value: Any) -> Any:
-    """Remove the marks of a wrapped value or a list's wrapped items. Any other value is returned as it is."""
     if not is_wrapped(value):
         return value
     return [unwrapped(item) for item in value] if isinstance(value, list) else unwrapped(value[_MARK])
@@ -34,8 +31,7 @@ def unwrapped(value: Any) -> Any:
 def payload_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Build the payload of a call. Wrapped arguments are unwrapped and listed in `typed`, which is otherwise absent."""
     payload: dict[str, Any] = {"args": list(args), "kwargs": dict(kwargs)}
-    # A place is a position in `args` or a name in `kwargs`. The names are sorted, so that a call that is repeated with
-    # its keywords in another order has the same `typed`.
+    # The names are sorted, so that a call that is repeated with its keywords in another order has the same `typed`.
     for member, places in (("args", range(len(args))), ("kwargs", sorted(kwargs, key=str))):
         for place in places:
             value = payload[member][place]
@@ -46,7 +42,7 @@ def payload_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]
 
 
 def wrapped_arguments(args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object]) -> Arguments:
-    """Wrap the arguments that `typed` lists again. This is the reverse of `payload_of`."""
+    """The reverse of `payload_of`."""
     return (
         [wrapped(value) if position in typed else value for position, value in enumerate(args)],
         {name: wrapped(value) if name in typed else value for name, value in kwargs.items()},

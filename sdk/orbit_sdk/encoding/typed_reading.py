@@ -1,9 +1,7 @@
-"""Builds a task's argument or result from its JSON form and its annotation. This is the reverse of `typed_writing`.
+"""Builds a task's argument or result from its JSON form and its annotation.
 
-Plain JSON types are checked by `typed_json.read`, which returns the value or raises TypeMismatch. All others are
-handled here, because `read` follows the rules of Orbit's API: it would convert every time to UTC, for example.
-`place` is always the value's path, for error messages. `TEXT_TYPES` are the types that are sent as text: UUIDs, dates,
-times, durations and Decimals.
+Only plain JSON types are left to `typed_json.read`, because it follows the rules of Orbit's API: it would convert every
+time to UTC, for example.
 """
 
 import dataclasses
@@ -58,7 +56,6 @@ def from_json(value: Any, annotation: Any, place: str) -> Any:
 def _without_aliases(annotation: Any) -> Any:
     """Return the type behind `type` aliases, NewType, Annotated and Final."""
     try:
-        # A `type` alias has its target in `__value__`, and a NewType in `__supertype__`.
         target = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
     except NameError:  # The alias names what is imported for type checkers only.
         return Any
@@ -68,7 +65,6 @@ def _without_aliases(annotation: Any) -> Any:
 
 
 def _instance(value: Any, kind: Any, arguments: Sequence[Any], place: str) -> Any:
-    """Convert a value to the class `kind`, whose type arguments are `arguments`."""
     if issubclass(kind, (Enum, *TEXT_TYPES)):
         return _scalar(value, kind, place)
     if dataclasses.is_dataclass(kind) or typing.is_typeddict(kind):
@@ -84,7 +80,6 @@ def _instance(value: Any, kind: Any, arguments: Sequence[Any], place: str) -> An
 
 
 def _scalar(value: Any, kind: Any, place: str) -> Any:
-    """Convert a value to an enum member, a UUID, a time, a duration or a Decimal."""
     try:
         if issubclass(kind, Enum):
             return _enum_member(value, kind)
@@ -95,7 +90,6 @@ def _scalar(value: Any, kind: Any, place: str) -> Any:
 
 
 def _enum_member(value: Any, kind: type[Enum]) -> Enum:
-    """Return the enum member whose value has this JSON form."""
     for member in kind:
         if isinstance(member.value, TEXT_TYPES) and text_form(member.value) == value:
             return member
@@ -133,7 +127,6 @@ def _union(value: Any, options: Sequence[Any], place: str) -> Any:
 
 
 def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: str) -> Any:
-    """Convert the items, and return them as the list, tuple or named tuple that `kind` asks for."""
     is_tuple, is_named = issubclass(kind, tuple), hasattr(kind, "_fields")
     # Expand `arguments` to one annotation for each item. A tuple of fixed length has that already.
     if is_named:
@@ -149,7 +142,6 @@ def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: 
 
 
 def _object(members: Mapping[str, Any], kind: Any, place: str) -> Any:
-    """Build a dataclass or a TypedDict from a JSON object."""
     types = _member_types(kind)
     field_values = {name: from_json(item, types.get(name, Any), f"{place}.{name}") for name, item in members.items()}
     try:

@@ -1,10 +1,4 @@
-"""Converts UUIDs, times, Decimals, enums and dataclasses to JSON, and checks that an annotation brings them back.
-
-It is used for the arguments and results of tasks and steps. A converted value is *wrapped* in a mark (`typed_marks`),
-so that the receiver knows to convert it back (`typed_reading`). `place` is always the value's path, for error messages.
-
-`TEXT_TYPES` are the types that are sent as text: UUIDs, dates, times, durations and Decimals.
-"""
+"""Converts the arguments and results of tasks and steps to JSON, and checks that an annotation brings them back."""
 
 import dataclasses
 import sys
@@ -22,16 +16,14 @@ from orbit_sdk.encoding.typed_reading import from_json
 from orbit_sdk.errors import InvalidRequest
 
 _SCALARS = frozenset({str, int, float, bool, NoneType})
-# A parameter, field or return value whose annotation an error message can advise on. The pair has the text that comes
-# before the annotation, such as `order:`, `Order.due:` or `->`, and the value that was given for it.
+# For an error's advice: the text before an annotation, such as `order:`, `Order.due:` or `->`, and the given value.
 _Declared = tuple[str, Any]
 
 
 def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
     """Return the form in which `value` is sent: the value itself, or wrapped JSON if it needs conversion.
 
-    For example, `[UUID(…)]` becomes `{"$orbit.typed": ["…"]}`, and `[1, 2]` stays as it is. Lazy translations become
-    strings without wrapping, because they are not converted back.
+    Lazy translations become strings without wrapping, because they are not converted back.
 
     `decimals_are_json` says that the caller can send a Decimal as a JSON number. Decimals then become text only if
     something else in the value needs conversion.
@@ -79,9 +71,8 @@ def require_round_trip(value: Any, form: Any, annotation: Any, place: str, decla
 
 
 def _other_than_json(value: object) -> Iterator[object]:
-    """Yield the objects within `value` that are not strings, bytes, numbers, None, lists, tuples or mappings."""
     stack = [value]
-    # The visited objects by `id()`. Keeping them alive prevents a later object from getting the same ID.
+    # Keeping the visited objects alive prevents a later object from getting the same ID.
     seen: dict[int, object] = {}
     while stack:
         item = stack.pop()
@@ -97,7 +88,6 @@ def _other_than_json(value: object) -> Iterator[object]:
 
 
 def _needs_mark(value: object, decimals_are_json: bool) -> bool:
-    """Return whether an object has to be converted, and converted back by its receiver."""
     if decimals_are_json and isinstance(value, Decimal):
         return False
     if isinstance(value, (Enum, *TEXT_TYPES)):
@@ -111,8 +101,8 @@ def _is_dataclass(value: object) -> bool:
 
 
 def _is_lazy(value: object) -> bool:
-    """Return whether the value is one of Django's lazy translations. This does not import Django."""
-    # If Django is not loaded, `getattr` returns the empty tuple, of which nothing is an instance. `_is_model` is alike.
+    """Whether the value is one of Django's lazy translations. This does not import Django."""
+    # Without Django, this tests against the empty tuple, which matches nothing.
     return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
 
 
@@ -155,7 +145,7 @@ def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
     """Return the innermost parameter or field whose value did not arrive as it was sent, or None.
 
     `owner` is the parameter or field that contains `sent`. A dataclass's fields have annotations of their own, so each
-    becomes the owner of its value. The items of a list or a mapping keep the owner of their container.
+    becomes the owner of its value.
     """
     if _is_dataclass(sent):
         if type(arrived) is not type(sent):
@@ -175,7 +165,7 @@ def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
         return None if is_same else owner
     else:
         return None if sent == arrived else owner
-    return next(filter(None, differences), None)  # the first that is not None
+    return next(filter(None, differences), None)
 
 
 def _annotation_for(value: object) -> str:

@@ -1,7 +1,7 @@
 """Keeps the Python types of App arguments, App results and step results, which are sent as plain JSON.
 
-A Decimal is *marked* by a special spelling of its exponent, as in `1.5E-0`, which the decoder recognizes. JSON has no
-room for a mark on a tuple or an enum member, so those are restored from the annotations of the receiving function.
+Decimals are marked. JSON has no room for a mark on a tuple or an enum member, so those are restored from the
+annotations of the receiving function.
 """
 
 import inspect
@@ -17,12 +17,12 @@ from orbit_sdk.encoding.signatures import class_annotations, signature_of
 
 
 def marked(value: Any) -> Any:
-    """A copy of `value` whose Decimals will be encoded with the mark, so that they are not decoded as floats."""
+    """A copy of `value` whose Decimals are marked, so that they are not decoded as floats."""
     return _with_decimals(value, MarkedDecimal, DEPTH_MAX)
 
 
 def unmarked(value: Any) -> Any:
-    """The reverse of `marked`: a copy of `value` with plain Decimals.
+    """A copy of `value` with plain Decimals.
 
     Earlier releases sent values in this form, so repeating one of their calls under its idempotency key needs it.
     """
@@ -46,8 +46,7 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
 def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, object] | None = None) -> dict[str, Any]:
     """Return the annotations by parameter name, and "return". One that cannot be resolved at run time is `Any`.
 
-    `fallback_names` has names to use if the function's module lacks them. For example, a module may import `UUID` only
-    under `if TYPE_CHECKING`.
+    `fallback_names` are used if the function's module lacks them, as with an import under `if TYPE_CHECKING`.
     """
     signature = signature_of(function)
     unresolved = {name: parameter.annotation for name, parameter in signature.parameters.items()}
@@ -109,11 +108,6 @@ def _restored_union(value: Any, options: Sequence[Any]) -> Any:
 
 
 def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> Any:
-    """Restore a tuple or a named tuple.
-
-    If the number of items does not fit the annotation, they stay as they are: in a list for a named tuple, and
-    otherwise in a plain tuple.
-    """
     if hasattr(kind, "_fields"):
         if len(items) != len(kind._fields):
             return items

@@ -108,8 +108,7 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     status = response.status
     content_type = response.headers.get("content-type", "")
     is_json = content_type.partition(";")[0].strip().lower() == "application/json"
-    # Orbit's API sends only JSON and never redirects, so anything else suggests a wrong URL. `explain_response` returns
-    # the likely mistake in it, or None.
+    # Orbit's API sends only JSON and never redirects, so anything else suggests a wrong URL.
     is_foreign = not is_json or 300 <= status < 400
     if is_foreign and (mistake := explain_response(response.server_url, status, response.headers)):
         raise UnverifiableResponse(mistake, status=status)
@@ -130,7 +129,7 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     if status >= 400 and "data" not in envelope:
         with suppress(TypeMismatch):  # A malformed error object leads to the UnverifiableResponse below.
             refusal = read(Refusal, envelope.get("error"), "error")
-            # An unknown path may mean that the base URL is wrong. `explain_path` returns the likely mistake, or None.
+            # An unknown path may mean that the base URL is wrong.
             if refusal.message.startswith("no such path") and (mistake := explain_path(response.server_url)):
                 refusal = replace(refusal, message=f"{refusal.message}: {mistake}")
             elif suggests_older_server(refusal.message):
@@ -143,14 +142,13 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
 
 
 def check_key(key: str, *, place: str = "key") -> str:
-    """An idempotency key: 1 to 128 printable ASCII characters without spaces. Raises InvalidRequest."""
+    """Return a valid idempotency key. Raises InvalidRequest."""
     if not isinstance(key, str) or _KEY.fullmatch(key) is None:
         raise InvalidRequest(place, "must be 1 to 128 printable ASCII characters without spaces")
     return key
 
 
 def check_id(value: str, *, place: str) -> str:
-    """Raises InvalidRequest unless `value` is 32 lower-case hex digits."""
     if not is_id(value):
         raise InvalidRequest(place, "must be 32 lower-case hex digits")
     return value
@@ -165,7 +163,6 @@ def checked_instant(moment: datetime, *, place: str) -> str:
 
 
 def query_of(**filters: str | int | bool | datetime | Iterable[str] | None) -> Query:
-    """Query parameters: None is left out, booleans are `true`/`false`, an iterable is repeated."""
     pairs: list[tuple[str, str]] = []
     for name, value in without_none(filters).items():
         if isinstance(value, bool):
@@ -221,5 +218,4 @@ def post[T](
 
 
 def without_none(document: Mapping[str, Any]) -> dict[str, Any]:
-    """`document` without the members that were not given."""
     return {name: value for name, value in document.items() if value is not None}

@@ -23,7 +23,7 @@ def explain_response(url: str, status: int, headers: Mapping[str, str]) -> str |
 
 
 def explain_path(url: str) -> str | None:
-    """Name the part of a base URL's path that probably does not belong there, or return None.
+    """Name the part of a base URL's path that probably does not belong there.
 
     Call it only after a request has failed, because any path can be valid as a proxy's prefix.
     """
